@@ -58,7 +58,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         builder = builder.field_attribute(path, attribute);
     }
     builder.compile_fds(public)?;
-    tonic_prost_build::configure().bytes(".").compile_fds(protox::compile(INTERNAL, [&root])?)?;
+
+    let internal = protox::compile(INTERNAL, [&root])?;
+    std::fs::write(out.join("understudy.internal.v1.bin"), internal.encode_to_vec())?;
+    tonic_prost_build::configure().bytes(".").compile_fds(internal)?;
     Ok(())
 }
 

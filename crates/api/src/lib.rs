@@ -35,4 +35,6 @@ pub mod v1 {
 )]
 pub mod internal {
     tonic::include_proto!("understudy.internal.v1");
+
+    pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/understudy.internal.v1.bin"));
 }

@@ -1,4 +1,4 @@
-//! The memory of answers, from the read until the client has taken them (INV-WAIT). That of requests is in [`requests`].
+//! The memory of answers, from the read until the client has taken them (INV-WAIT).
 //!
 //! The size of an answer is known only after the read. If there is no memory for it then, the answer is dropped, the call
 //! waits for that many bytes, and it reads again. A waiting call therefore holds nothing: any number of calls can wait, and
@@ -8,15 +8,12 @@
 //! those bytes. The `pool` decides whose turn it is, and disconnects clients that keep others waiting.
 
 mod pool;
-pub mod requests;
-mod shares;
 
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use pool::Tier;
 pub use pool::{Account, AnswerPool, Connection, Grant};
-pub use shares::Reserved;
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::RpcError;
 

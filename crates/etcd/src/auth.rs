@@ -12,7 +12,7 @@ use understudy_admin::access::{Logins, Users, parse_name};
 use understudy_api::error::{Reason, RpcError};
 use understudy_etcd_api::etcdserverpb::auth_server::Auth;
 use understudy_etcd_api::etcdserverpb::{self as pb, ResponseHeader};
-use understudy_front::caller::caller;
+use understudy_front::call::caller;
 use understudy_rules::access::{Access, BuiltIn, Caller, Change, ChangeError, Name, RateLimits, User};
 use zeroize::Zeroizing;
 

@@ -7,39 +7,37 @@ mod answers;
 mod json;
 mod requests;
 
-use std::convert::Infallible;
 use std::future::{poll_fn, ready};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, Either};
-use futures::{FutureExt, TryFutureExt};
+use futures::FutureExt;
 use http::header::{CONTENT_TYPE, ORIGIN};
 use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
 use hyper::body::{Body as HttpBody, Frame};
 use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
-use tower::{Layer, Service};
+use understudy_front::admission::Admission;
 use understudy_front::budget::{Budget, FromGateway, SMALL_BYTES_MAX, SharedReserved};
-use understudy_net::listen::PlacedLayer;
+use understudy_front::frames::HEADER_BYTES;
+use understudy_front::methods::Method;
+use understudy_front::services::Reply;
+use understudy_net::listen::ConnectionInfo;
 use understudy_types::run_blocking;
 use understudy_types::text::shown;
 
-use crate::admission::{HAS_LEADER, TOKEN};
 use crate::backend::Backend;
-use crate::methods::{Kind, Method};
+use crate::methods::of_json;
 use crate::metrics::Metrics;
+use crate::port::{HAS_LEADER, TOKEN};
 use crate::probes;
 
 pub(crate) use answers::json_response;
 
 /// How many large messages are converted at once. Each needs a few times its size meanwhile.
 const CONVERSIONS_MAX: usize = 2;
-/// Precede each gRPC message: a compression flag, and the length in four bytes.
-const HEADER_BYTES: usize = 5;
 
 /// The memory and the threads for JSON.
 pub(crate) struct Resources {
@@ -62,65 +60,50 @@ impl Resources {
     }
 }
 
-#[derive(Clone)]
-pub(crate) struct Gateway<S> {
-    pub inner: S,
+pub(crate) struct Gateway {
+    pub admission: Arc<Admission>,
     pub backend: Backend,
     pub metrics: Arc<Metrics>,
     pub resources: Arc<Resources>,
 }
 
-type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
-
-impl<S> Service<Request<Body>> for Gateway<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Either<S::Future, Answer>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+impl Gateway {
+    pub fn call(&self, mut request: Request<Body>) -> Reply {
         let content_type = request.headers().get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
         if request.version() == Version::HTTP_2 && content_type.starts_with(b"application/grpc") {
-            return Either::Left(self.inner.call(request));
+            return self.metrics.count(&self.admission, self.admission.method(request.uri().path()), request);
         }
-        let Some(method) = Method::of_json(request.uri().path()) else { return Either::Right(self.probe(request)) };
+        let Some(method) = of_json(request.uri().path()) else { return self.probe(request) };
         if let Some(refusal) = refusal(&request) {
-            return Either::Right(ready(Ok(refusal)).boxed());
+            return ready(Ok(refusal)).boxed();
         }
+
         // Strangers take nothing from the budget of clients. Their calls are small and few.
-        let text = (method.kind != Kind::Open).then(SharedReserved::default);
+        let text = method.needs_user.then(SharedReserved::default);
         let account = self.resources.budget.account(request.extensions());
         request.extensions_mut().insert(FromGateway { account: account.clone(), text: text.clone() });
-        let resources = Arc::clone(&self.resources);
-        let answer = self.inner.call(as_grpc(request, method, &resources, text));
-        Either::Right(Box::pin(async move { Ok(answers::to_json(answer.await?, method, resources, account).await) }))
-    }
-}
 
-impl<S> Gateway<S> {
-    fn probe(&self, request: Request<Body>) -> Answer {
-        let probes = tower::service_fn(|request: Request<Body>| {
-            if request.uri().path() == "/metrics" {
-                return Arc::clone(&self.metrics).answer(request.map(drop)).map(Ok::<_, Infallible>).boxed();
-            }
-            let unknown = || {
-                let path = shown(request.uri().path());
-                answers::error(&Status::not_found(format!(
-                    "{path} does not exist; this port has /v3, /version, /health, /livez, /readyz and /metrics"
-                )))
-            };
-            ready(Ok::<_, Infallible>(probes::answer(&self.backend, request.uri()).unwrap_or_else(unknown))).boxed()
-        });
-        let as_json = |response: Response<Body>| {
-            Status::from_header_map(response.headers()).map_or(response, |refusal| answers::error(&refusal))
+        let resources = Arc::clone(&self.resources);
+        let answer = self.metrics.count(&self.admission, method, as_grpc(request, method, &resources, text));
+        Box::pin(async move { Ok(answers::to_json(answer.await?, method, resources, account).await) })
+    }
+
+    /// Probes and scrapes may use the reserve of connections: an orchestrator must not restart a node because it is busy.
+    fn probe(&self, request: Request<Body>) -> Reply {
+        if let Some(Err(refusal)) = request.extensions().get().map(|it: &ConnectionInfo| it.admit(true)) {
+            return ready(Ok(answers::error(&refusal.into()))).boxed();
+        }
+        if request.uri().path() == "/metrics" {
+            return Arc::clone(&self.metrics).answer(request.map(drop)).map(Ok).boxed();
+        }
+
+        let unknown = || {
+            let path = shown(request.uri().path());
+            answers::error(&Status::not_found(format!(
+                "{path} does not exist; this port has /v3, /version, /health, /livez, /readyz and /metrics"
+            )))
         };
-        PlacedLayer.layer(probes).call(request).map_ok(as_json).boxed()
+        ready(Ok(probes::answer(&self.backend, request.uri()).unwrap_or_else(unknown))).boxed()
     }
 }
 

@@ -15,10 +15,10 @@ use understudy_member::directory::identity::random_u64;
 use understudy_types::LeaseId;
 use understudy_types::limits::{TTL_MAX, TXN_RESULT_BYTES_MAX};
 
-use crate::admission::StreamToken;
 use crate::answers::{Answers, on_demand};
 use crate::backend::{Backend, Call};
 use crate::error::EtcdError;
+use crate::port::StreamToken;
 
 /// etcd raises a shorter TTL to this one, with its default election timeout.
 const TTL_SECONDS_MIN: i64 = 2;

@@ -3,7 +3,7 @@
 //! etcd asks a scraper for no user. With access control, such a scraper still gets the facts that `/health`, `/version` and the
 //! member list tell everybody, so it neither reports the node as down nor misses the loss of the leader.
 
-pub(crate) mod calls;
+mod calls;
 mod table;
 
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use understudy_api::error::RpcError;
 use understudy_front::credentials::credentials;
 use understudy_front::monitors;
 use understudy_member::view::NodeView;
-use understudy_rules::access::{self, Caller, Need};
+use understudy_rules::access::{self, Caller, Need, token};
 use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::settings::etcd::version;
 use understudy_telemetry::Telemetry;
@@ -32,9 +32,9 @@ use understudy_telemetry::exposition::{self, Exposition};
 use understudy_types::{WatchExt, millis, run_blocking};
 
 use self::calls::Calls;
-use crate::admission::token_of;
 use crate::backend::Backend;
 use crate::leader::leader;
+use crate::port::token_of;
 
 /// Full scrapes that are being collected or sent.
 const SCRAPES_MAX: usize = 32;
@@ -45,7 +45,7 @@ pub(crate) struct Metrics {
     telemetry: Telemetry,
     space: watch::Receiver<DiskSpace>,
     scrapes: Arc<Semaphore>,
-    pub calls: Calls,
+    calls: Calls,
 }
 
 /// Holds its permit until the connection has sent the text.
@@ -84,20 +84,24 @@ impl Metrics {
         Ok(run_blocking(move || Bytes::from_owner(Scrape { text: self.collect(), _permit: permit })).await)
     }
 
-    /// A password or token that does not prove a monitor is an error.
+    /// A password or token that does not prove a monitor is an error. A token of another system counts as none, because the usual
+    /// scraper in Kubernetes sends that of its service account.
     async fn is_monitor(&self, request: &Request<()>) -> Result<bool, RpcError> {
         let view = self.logins.view();
         let Some(mut from) = credentials(&self.logins, &view, request).filter(|_| view.knows_users()) else {
             return Ok(false);
         };
-        from.login = token_of(request).map(|token| self.logins.use_etcd_token(&view, token));
-        if !request.headers().contains_key(AUTHORIZATION) {
+        let given = token_of(request);
+        let is_foreign = given.is_some_and(|given| !given.starts_with(token::PREFIX));
+        let basic = monitors::basic(request);
+        from.login = given.filter(|_| !is_foreign).map(|token| self.logins.use_etcd_token(&view, token));
+        if (is_foreign && basic.is_none()) || !request.headers().contains_key(AUTHORIZATION) {
             return Ok(access::check(&view.cluster.access, &Caller::Client(from), Need::Monitor).is_ok());
         }
 
         // A view holds the engine, which a seed may have to replace while the password is checked.
         drop(view);
-        monitors::authorize(&self.logins, Some(from), monitors::basic(request)).await.map(|()| true)
+        monitors::authorize(&self.logins, Some(from), basic).await.map(|()| true)
     }
 
     /// Blocks on IO.

@@ -19,16 +19,15 @@ use understudy_database::memory::Room;
 use understudy_database::watch::{self, Event, Turn, Watch, WatchGroup};
 use understudy_etcd_api::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use understudy_front::budget::room;
 use understudy_store::KeyRange;
 use understudy_telemetry::instruments::Instruments;
 use understudy_types::{Lsn, Position};
 use watcher::Watcher;
 
-use crate::admission::StreamToken;
 use crate::answers::Answers;
 use crate::backend::{Backend, Call, Point, Revisions, key_range};
 use crate::error::{EtcdError, translate};
+use crate::port::StreamToken;
 pub(crate) use watcher::event_of;
 
 /// The watch id of an answer that concerns all watches of the stream, or none.
@@ -36,7 +35,6 @@ const NO_WATCH: i64 = -1;
 /// The pause before a watch is created again, after its user or the node was at a limit.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
-#[derive(Clone)]
 pub(crate) struct WatchService {
     backend: Backend,
     instruments: Arc<Instruments>,
@@ -48,11 +46,12 @@ impl WatchService {
     }
 
     fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Answers<Vec<WatchResponse>>, Status> {
+        let Call { caller, room, .. } = Call::of(&request)?;
         let session = Session {
             backend: self.backend.clone(),
-            call: Call::without_deadline(Call::of(&request)?.caller),
+            call: Call::without_deadline(caller),
             token: request.extensions().get::<StreamToken>().cloned(),
-            room: room(&request),
+            room,
             requests: Some(request.into_inner()),
             group: WatchGroup::default(),
             next_id: 0,

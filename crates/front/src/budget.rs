@@ -1,4 +1,4 @@
-//! The admission of all fronts: limits the memory that the requests of clients use on this node, over all connections. The
+//! Limits the memory that the requests of clients use on this node, over all connections. The
 //! limits apply before a message is decoded.
 //!
 //! Five bytes before each message announce its length, and the decoder allocates that much at once. Therefore the
@@ -7,11 +7,13 @@
 //!
 //! | what | limit | if exceeded |
 //! |---|---|---|
-//! | requests in progress | in the [`RequestPool`], for each kind of calls | waits |
+//! | requests in progress | in [`Limits`], for each [`Kind`] of calls | waits |
 //! | bytes of messages up to [`SMALL_BYTES_MAX`] | the same | waits |
 //! | bytes of larger messages | [`Limits::large_bytes`] | waits |
 //! | bytes of answers that are not sent yet | [`Limits::answer_bytes`] | waits |
 //! | bytes of waiting requests | a queue for each kind | refused |
+//! | unread bytes of the waiting requests of a connection | three quarters of its window | refused |
+//! | logins of one address; open pipelines | a number | refused |
 //! | time until a message has arrived | [`Limits::arrival`], plus `ARRIVAL_BYTES_PER_SECOND` | aborted |
 //!
 //! A request gets `NODE_BUSY` only if the queue is full or its deadline has passed, and keep-alives share no limit with other
@@ -27,54 +29,55 @@
 //! further requests back.
 
 mod answers;
-mod calls;
 mod fields;
+mod logins;
 mod pipelines;
+mod pool;
 mod queue;
 mod requests;
+mod shares;
 mod sizes;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use answers::{AnswerBody, Counting};
-use calls::{Answer, Call};
 use fields::Fields;
-use futures::FutureExt;
-use futures::future::{BoxFuture, Either, Ready, ready};
-use http::{Extensions, HeaderMap, Request, Response};
+pub(crate) use fields::Shape;
+use http::{Extensions, Request, Response};
+use logins::{OpenLogin, OpenLogins};
 use parking_lot::Mutex;
+pub use pool::{Kind, SMALL_BYTES_MAX};
+use pool::{RequestPool, Waiting};
 pub use queue::Windows;
 use requests::{Counted, CountedBody, Progress};
-pub use sizes::Limits;
+pub use shares::Reserved;
+pub use sizes::{BudgetOf, Budgets, Limits};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::server::NamedService;
-use tonic::transport::server::TcpConnectInfo;
-use tower::Service;
 use understudy_api::error::RpcError;
-pub use understudy_database::memory::Reserved;
-pub use understudy_database::memory::requests::SMALL_BYTES_MAX;
-use understudy_database::memory::requests::{Kind, RequestPool, Waiting};
 use understudy_database::memory::{Account, AnswerPool, Grant, Room};
-use understudy_net::listen::ConnectionInfo;
+use understudy_net::listen::Remote;
 use understudy_telemetry::instruments::Instruments;
 
-use crate::deadline::{Deadline, parse_timeout, wait_limit};
+use crate::call::undetermined;
+use crate::deadline::wait_deadline;
 use crate::frames::HEADER_BYTES;
+use crate::methods::{Answer, Method};
 
 /// Allows for slow connections of 1 Mbit/s.
 const ARRIVAL_BYTES_PER_SECOND: usize = 128 << 10;
-/// How long a request without a deadline waits for memory.
-const WAIT_DEFAULT: Duration = Duration::from_secs(60);
 
-/// The use of all limits. The process has one budget each for clients, operators and logins.
+/// The error for a message, by its size and the limit.
+pub type TooLarge = fn(usize, usize) -> Status;
+
+/// The use of all limits, by the calls of one [`BudgetOf`].
 pub struct Budget {
     requests: RequestPool,
+    logins: OpenLogins,
     /// By connection: see [`queue`].
     unread: Mutex<BTreeMap<Option<SocketAddr>, usize>>,
     answers: Arc<AnswerPool>,
@@ -87,6 +90,7 @@ impl Budget {
     pub fn new(limits: Limits, instruments: &Arc<Instruments>) -> Arc<Self> {
         Arc::new(Self {
             requests: RequestPool::new(limits.commits, limits.others, limits.large_bytes),
+            logins: OpenLogins::default(),
             unread: Mutex::default(),
             answers: AnswerPool::new(limits.answer_bytes),
             arrival: limits.arrival,
@@ -95,9 +99,8 @@ impl Budget {
         })
     }
 
-    /// Waits for the memory of a request to `path` that is not a gRPC message yet. The caller must hold no other reservation.
-    pub async fn reserve_text(&self, path: &str, bytes: usize) -> Result<Reserved, RpcError> {
-        let kind = Call::of(path).kind;
+    /// Waits for the memory of a request that is not a gRPC message yet. The caller must hold no other reservation.
+    pub async fn reserve_text(&self, kind: Kind, bytes: usize) -> Result<Reserved, RpcError> {
         let mut reserved = Reserved::default();
         self.requests.add_message(&mut reserved, kind, bytes, None);
         if reserved.is_complete() {
@@ -106,6 +109,72 @@ impl Budget {
 
         let buffered = bytes.min(self.windows.stream_bytes as usize);
         self.requests.wait(kind, reserved, buffered, wait_deadline(None))?.await
+    }
+
+    /// Gives the request a body that reserves its memory as it arrives. `windows` is `None` on the ports for clients.
+    pub(crate) fn charge(
+        self: &Arc<Self>,
+        method: &Method,
+        request: &mut Request<Body>,
+        deadline: Option<Instant>,
+        windows: Option<Windows>,
+        too_large: TooLarge,
+    ) -> Result<Charge, RpcError> {
+        let deadline = deadline.unwrap_or_else(|| wait_deadline(None));
+        let connection = remote_address(request.extensions());
+        let begin_login = || self.logins.begin(connection.ok_or_else(undetermined)?.ip(), method.service());
+        let login = (!method.needs_user).then(begin_login).transpose()?;
+
+        let gateway = request.extensions_mut().remove::<FromGateway>();
+        let text = gateway.as_ref().and_then(|gateway| gateway.text.clone());
+        let answer = self.count_answer(method.answer, request.extensions(), gateway, deadline);
+        // The number of such streams is limited instead of their requests.
+        if method.streams_requests {
+            return Ok(Charge { _login: login, request: None, answer });
+        }
+
+        let reserved = self.requests.reserve_slot(method.kind);
+        let queued =
+            if reserved.is_complete() { None } else { Some(self.requests.enqueue(method.kind, &reserved, 0)?) };
+        let held = Arc::new(Mutex::new(reserved));
+
+        let begins = if text.is_some() { wait_deadline(None) } else { Instant::now() };
+        let counted = Counted {
+            budget: Arc::clone(self),
+            kind: method.kind,
+            fields: method.shape.map(Fields::new),
+            held: Arc::clone(&held),
+            text,
+            queued,
+            connection,
+            windows: windows.unwrap_or(self.windows),
+            message_bytes: 0,
+            message_bytes_max: method.bytes_max,
+            too_large,
+            progress: Progress::Header { seen: 0, length: 0 },
+            deadline,
+            until: begins + self.arrival,
+        };
+        let inner = std::mem::take(request.body_mut());
+        *request.body_mut() = Body::new(CountedBody::new(inner, counted));
+        Ok(Charge { _login: login, request: Some(held), answer })
+    }
+
+    fn count_answer(
+        self: &Arc<Self>,
+        answer: Answer,
+        extensions: &Extensions,
+        gateway: Option<FromGateway>,
+        deadline: Instant,
+    ) -> Option<Counting> {
+        if answer == Answer::Small {
+            return None;
+        }
+
+        let pass_on = if gateway.is_some() { Grant::attach } else { Grant::send };
+        let account = gateway.map_or_else(|| self.account(extensions), |gateway| gateway.account);
+        let room = Room::new(account.clone(), (answer != Answer::Stream).then_some(deadline));
+        Some(Counting { budget: Arc::clone(self), account, room, answer, pass_on })
     }
 }
 
@@ -121,143 +190,30 @@ pub struct FromGateway {
 /// What the body of a request has reserved so far.
 pub type SharedReserved = Arc<Mutex<Reserved>>;
 
-/// The memory for the answer to a request.
-pub fn room<T>(request: &tonic::Request<T>) -> Room {
-    request.extensions().get::<Room>().cloned().unwrap_or_default()
-}
-
-/// Until when a request that arrives now waits for memory.
-pub fn wait_deadline(timeout: Option<Duration>) -> Instant {
-    Instant::now() + wait_limit(timeout, timeout.unwrap_or(WAIT_DEFAULT))
-}
-
-fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
-    parse_timeout(headers.get("grpc-timeout")?.to_str().ok()?)
-}
-
 fn remote_address(extensions: &Extensions) -> Option<SocketAddr> {
-    match extensions.get::<ConnectionInfo>() {
-        Some(connection) => Some(connection.remote().address),
-        None => extensions.get::<TcpConnectInfo>()?.remote_addr(),
-    }
+    Remote::of(extensions).map(|remote| remote.address)
 }
 
-/// A service whose unary requests are counted.
-#[derive(Clone)]
-pub struct Budgeted<S> {
-    inner: S,
-    budget: Arc<Budget>,
-    /// The decoder refuses longer messages without allocating memory, so they are not counted.
-    message_bytes_max: usize,
-    /// Replaces the error of the decoder.
-    too_large: Option<fn() -> Status>,
+/// What one call has of its budget. The default is for a call that is not counted.
+#[derive(Default)]
+pub(crate) struct Charge {
+    _login: Option<OpenLogin>,
+    request: Option<SharedReserved>,
+    answer: Option<Counting>,
 }
 
-impl<S> Budgeted<S> {
-    /// `message_bytes_max` is the limit of the decoder of `inner`.
-    pub fn new(inner: S, budget: &Arc<Budget>, message_bytes_max: usize) -> Self {
-        Self { inner, budget: Arc::clone(budget), message_bytes_max, too_large: None }
+impl Charge {
+    pub fn room(&self) -> Room {
+        self.answer.as_ref().map(|answer| answer.room.clone()).unwrap_or_default()
     }
 
-    /// Answers a message above the limit with this error.
-    pub fn refusing_larger(self, too_large: fn() -> Status) -> Self {
-        Self { too_large: Some(too_large), ..self }
-    }
-
-    /// Lets the body of the request fill the result, which the caller empties when the request is answered.
-    fn count_request(
-        &self,
-        request: &mut Request<Body>,
-        call: &Call,
-        deadline: Instant,
-    ) -> Result<SharedReserved, RpcError> {
-        if calls::has_many_requests(request.uri().path()) {
-            return Ok(Arc::default());
-        }
-
-        let budget = &self.budget;
-        let reserved = budget.requests.reserve_slot(call.kind);
-        let queued =
-            if reserved.is_complete() { None } else { Some(budget.requests.enqueue(call.kind, &reserved, 0)?) };
-        let held = Arc::new(Mutex::new(reserved));
-
-        let extensions = request.extensions();
-        let text = extensions.get::<FromGateway>().and_then(|gateway| gateway.text.clone());
-        let begins = if text.is_some() { wait_deadline(None) } else { Instant::now() };
-        let counted = Counted {
-            budget: Arc::clone(budget),
-            kind: call.kind,
-            fields: call.shape.map(Fields::new),
-            held: Arc::clone(&held),
-            text,
-            queued,
-            connection: remote_address(extensions),
-            windows: extensions.get().copied().unwrap_or(budget.windows),
-            message_bytes: 0,
-            message_bytes_max: self.message_bytes_max,
-            too_large: self.too_large,
-            progress: Progress::Header { seen: 0, length: 0 },
-            deadline,
-            until: begins + budget.arrival,
-        };
-        let inner = std::mem::take(request.body_mut());
-        *request.body_mut() = Body::new(CountedBody::new(inner, counted));
-        Ok(held)
-    }
-
-    /// Gives the request the room for its answer.
-    fn count_answer(&self, extensions: &mut Extensions, answer: Answer, deadline: Instant) -> Counting {
-        let gateway = extensions.remove::<FromGateway>();
-        let pass_on = if gateway.is_some() { Grant::attach } else { Grant::send };
-        let account = gateway.map_or_else(|| self.budget.account(extensions), |gateway| gateway.account);
-
-        let room = Room::new(account.clone(), (answer != Answer::Stream).then_some(deadline));
-        extensions.insert(room.clone());
-        Counting { budget: Arc::clone(&self.budget), account, room, answer, pass_on }
-    }
-}
-
-impl<S: NamedService> NamedService for Budgeted<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-impl<S> Service<Request<Body>> for Budgeted<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>>,
-    S::Future: Send + 'static,
-    S::Error: 'static,
-{
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = Either<BoxFuture<'static, Result<S::Response, S::Error>>, Ready<Result<S::Response, S::Error>>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let call = Call::of(request.uri().path());
-        let timeout = timeout_of(request.headers());
-        let deadline = wait_deadline(timeout);
-        if timeout.is_some() {
-            request.extensions_mut().insert(Deadline(deadline));
-        }
-
-        let held = match self.count_request(&mut request, &call, deadline) {
-            Ok(held) => held,
-            Err(refusal) => return Either::Right(ready(Ok(Status::from(refusal).into_http()))),
-        };
-        let counting =
-            (call.answer != Answer::Small).then(|| self.count_answer(request.extensions_mut(), call.answer, deadline));
-
-        let answer = self.inner.call(request);
-        let answered = async move {
-            let answer = answer.await;
+    /// Returns the memory of the request, and counts that of the answer until it is sent.
+    pub fn answered(self, response: Response<Body>) -> Response<Body> {
+        if let Some(held) = self.request {
             *held.lock() = Reserved::default();
-            let Some(counting) = counting else { return answer };
-            answer.map(|answer| answer.map(|inner| Body::new(AnswerBody::new(inner, counting))))
-        };
-        Either::Left(answered.boxed())
+        }
+        let Some(counting) = self.answer else { return response };
+        response.map(|inner| Body::new(AnswerBody::new(inner, counting)))
     }
 }
 

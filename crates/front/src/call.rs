@@ -3,23 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::HeaderMap;
 use tokio::time::Instant;
-use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 use understudy_api::error::RpcError;
-use understudy_api::forwarding::NO_FORWARD_HEADER;
+use understudy_database::activity::{Stage, set_stage};
 use understudy_database::forward::{Forwarding, Origin};
 use understudy_database::memory::Room;
 use understudy_database::write::{TraceParent, WriteRequest, Written};
 use understudy_database::{Database, READ_DEADLINE};
 use understudy_rules::access::Caller;
-
-use crate::budget::room;
-use crate::caller::caller;
-use crate::deadline::deadline;
-
-/// Longer than any limit of the server.
-const CALL_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 #[derive(Debug, Clone)]
 pub struct Call {
@@ -32,25 +25,14 @@ pub struct Call {
 }
 
 impl Call {
-    /// A call that reaches the primary from every node, as those of etcd's API do.
+    /// Fails if the request has not passed the [admission](crate::admission).
     pub fn of<T>(request: &Request<T>) -> Result<Self, Status> {
-        Self::on_port(request, Forwarding::Always)
+        // Every handler begins here.
+        set_stage(Stage::Run);
+        Ok(request.extensions().get::<Self>().ok_or_else(undetermined)?.clone())
     }
 
-    pub fn on_port<T>(request: &Request<T>, port: Forwarding) -> Result<Self, Status> {
-        let metadata = request.metadata();
-        let text = |name: &str| metadata.get(name).and_then(|value| value.to_str().ok());
-        Ok(Self {
-            caller: caller(request)?,
-            forwarding: forwarding(metadata, port),
-            deadline: metadata.contains_key("grpc-timeout").then(|| deadline(request, CALL_MAX)),
-            room: room(request),
-            trace: text("traceparent")
-                .and_then(|parent| TraceParent::new(parent, text("tracestate").unwrap_or_default())),
-        })
-    }
-
-    /// Like [`Self::of`], for streams, and for cleaning up after a call.
+    /// For the streams of etcd's API, and for cleaning up after its calls.
     pub fn without_deadline(caller: Caller) -> Self {
         Self { caller, forwarding: Forwarding::Always, deadline: None, room: Room::default(), trace: None }
     }
@@ -80,7 +62,16 @@ impl Call {
     }
 }
 
-/// The forwarding of the `port`, unless the client declines it.
-pub fn forwarding(metadata: &MetadataMap, port: Forwarding) -> Forwarding {
-    if port == Forwarding::IfEnabled && metadata.contains_key(NO_FORWARD_HEADER) { Forwarding::Declined } else { port }
+/// For a handler that needs nothing else of its [`Call`].
+pub fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
+    Ok(Call::of(request)?.caller)
+}
+
+pub fn undetermined() -> RpcError {
+    RpcError::internal("the caller of the request was not determined")
+}
+
+pub(crate) fn trace_of(headers: &HeaderMap) -> Option<Arc<TraceParent>> {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    TraceParent::new(text("traceparent")?, text("tracestate").unwrap_or_default())
 }

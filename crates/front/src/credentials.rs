@@ -14,7 +14,7 @@ const USER_HEADER: &str = "understudy-user";
 
 /// `None` if the connection is unknown.
 pub fn credentials<B>(logins: &Logins, view: &NodeView, request: &Request<B>) -> Option<Credentials> {
-    let remote = request.extensions().get::<Remote>()?;
+    let remote = Remote::of(request.extensions())?;
     // An older primary could not decode a forwarded name with a colon. No cluster with such a member has such a user.
     let cluster = &view.cluster;
     let is_decodable = |name: &Name| {

@@ -2,24 +2,21 @@
 
 use std::time::Duration;
 
+use http::HeaderMap;
 use tokio::time::Instant;
-use tonic::Request;
 
 /// The last tenth of a timeout, up to this time, is left for the error to reach the client with its reason. The client's clock
 /// started earlier than ours, so the margin must cover a round trip, also between regions, or the handshake of a new connection.
 /// Both of our clients know this margin, and do not retry within it.
 const ANSWER_MARGIN: Duration = Duration::from_millis(250);
+/// How long a request without a deadline waits for memory.
+const WAIT_DEFAULT: Duration = Duration::from_secs(60);
+/// Longer than any limit of the server. An `Instant` cannot hold every timeout.
+const WAIT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// Among the extensions of a request that has a timeout. It includes the time that the request has waited.
-#[derive(Clone, Copy)]
-pub struct Deadline(pub Instant);
-
-/// When to stop waiting, according to the `grpc-timeout` of the request. `default` applies if there is none, and is the
-/// maximum.
-pub fn deadline<T>(request: &Request<T>, default: Duration) -> Instant {
-    let given = request.metadata().get("grpc-timeout").and_then(|value| value.to_str().ok()).and_then(parse_timeout);
-    let deadline = Instant::now() + wait_limit(given, default);
-    request.extensions().get::<Deadline>().map_or(deadline, |of_client| deadline.min(of_client.0))
+/// Until when a request that arrives now may wait.
+pub fn wait_deadline(timeout: Option<Duration>) -> Instant {
+    Instant::now() + wait_limit(timeout, if timeout.is_some() { WAIT_MAX } else { WAIT_DEFAULT })
 }
 
 /// How long a request with the timeout `given` waits at most.
@@ -27,8 +24,12 @@ pub fn wait_limit(given: Option<Duration>, default: Duration) -> Duration {
     given.map_or(default, |given| given.saturating_sub(ANSWER_MARGIN.min(given / 10)).min(default))
 }
 
+pub(crate) fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
+    parse_timeout(headers.get("grpc-timeout")?.to_str().ok()?)
+}
+
 /// Parses the `grpc-timeout` header: at most 8 digits and a unit.
-pub fn parse_timeout(text: &str) -> Option<Duration> {
+fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let fits = (1..=8).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_digit());
     let number: u64 = digits.parse().ok().filter(|_| fits)?;

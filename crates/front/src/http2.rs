@@ -1,13 +1,20 @@
-//! The HTTP/2 settings of the gRPC ports.
+//! The HTTP/2 servers of the gRPC ports.
 
+use std::io;
 use std::time::Duration;
 
-use tonic::transport::Server;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::{Error, Server};
 use understudy_net::dial::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES};
+use understudy_net::listen::Connection;
 use understudy_rules::resources::memory::MemoryPlan;
 use understudy_types::limits;
 
 use crate::budget::Windows;
+use crate::services::Handler;
 
 /// The maximum number of concurrent requests on a connection. Beyond it, a client waits or opens another connection.
 const STREAMS_PER_CONNECTION_MAX: u32 = limits::CONNECTION_REQUESTS_MAX;
@@ -19,8 +26,30 @@ const SMALL_FRAME_WINDOW_BYTES: u32 = 2 * 256;
 const CONNECTION_WINDOW_BYTES_MIN: u32 = SMALL_FRAME_WINDOW_BYTES * 64 * STREAMS_PER_CONNECTION_MAX;
 /// For each stream of keep-alives. etcd's clients send three in a TTL, so the connection outlasts a stall of two TTLs.
 const UNREAD_KEEP_ALIVES_MAX: u32 = 8;
+/// A member forwards the requests of all its clients over one connection. None may wait there for a place: the others may
+/// be waiting for it, as for the end of a prepared transaction.
+const PEER_STREAMS_MAX: u32 = (limits::COMMIT_REQUESTS_MAX + limits::OTHER_REQUESTS_MAX) as u32;
+pub(crate) const PEER_WINDOWS: Windows =
+    Windows { stream_bytes: STREAM_WINDOW_BYTES, connection_bytes: CONNECTION_WINDOW_BYTES };
 
-pub fn builder() -> Server {
+/// Serves a port until it is stopped and all its requests have ended.
+pub type Serving = BoxFuture<'static, Result<(), Error>>;
+
+pub fn serve(
+    server: Server,
+    incoming: BoxStream<'static, io::Result<Connection>>,
+    stop: CancellationToken,
+    handler: Handler,
+) -> Serving {
+    let service = tower::service_fn(move |request| handler(request));
+    server.serve_with_incoming_shutdown(service, incoming, stop.cancelled_owned()).boxed()
+}
+
+pub fn peer_builder() -> Server {
+    builder().max_concurrent_streams(PEER_STREAMS_MAX)
+}
+
+fn builder() -> Server {
     Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -47,6 +76,7 @@ pub fn client_windows(stream_bytes: u32) -> Windows {
 pub fn etcd_builder(plan: &MemoryPlan) -> Server {
     let connection = EtcdConnectionLimits::new(plan);
     client_builder(plan.client_window_bytes)
+        .accept_http1(true)
         .initial_connection_window_size(connection.window_bytes)
         .max_concurrent_streams(connection.streams)
         .http2_max_pending_accept_reset_streams(Some(connection.cancelled_streams))

@@ -16,7 +16,6 @@
 //! is not read. Closed connections are counted in `understudy_grpc_connections_refused_total`, and some of them
 //! are logged.
 
-mod layer;
 mod places;
 
 use std::any::Any;
@@ -30,17 +29,18 @@ use std::time::Duration;
 
 use futures::future::{poll_fn, ready};
 use futures::{FutureExt, Stream, StreamExt};
+use http::Extensions;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
+use understudy_api::error::{Reason, RpcError};
 
 use crate::log_limit::LogLimit;
 use crate::tls::{Port, ServerTls, Subject};
 use crate::{ByteStream, Listener};
-pub use layer::{Placed, PlacedLayer, keeps_alive};
 use places::Place;
-pub use places::Places;
+pub use places::{InUse, Places};
 
 /// The pause after a failed accept, for example because there are no free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -49,11 +49,13 @@ const PREFACE_BYTES: usize = 24;
 /// Open files that are not connections of clients: those of the store, the WAL, the Raft log, the other ports, and
 /// outgoing connections.
 const OTHER_FILES: u64 = 1024;
+const NEEDS_TLS: &str =
+    "this port requires TLS; give a client the CA with --tls-ca, and a member its certificate with --tls-cert";
 
 /// How long a new connection may take to complete its handshake and send the HTTP/2 preface.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The other end of a connection. Every request has it among its extensions.
+/// The other end of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remote {
     pub address: SocketAddr,
@@ -63,6 +65,11 @@ pub struct Remote {
 }
 
 impl Remote {
+    /// The sender of the request with these extensions, on a gRPC port or the HTTP port.
+    pub fn of(extensions: &Extensions) -> Option<&Self> {
+        extensions.get().map(ConnectionInfo::remote).or_else(|| extensions.get())
+    }
+
     pub fn plain(address: SocketAddr) -> Self {
         Self { address, is_tls: false, subject: None }
     }
@@ -329,7 +336,20 @@ pub struct ConnectionInfo {
 }
 
 impl ConnectionInfo {
-    /// The one value that a layer keeps for as long as the connection. `None` if that has another type.
+    /// Refuses a request for which the connection lacks TLS or a place. `None` for an ordinary place, which is never displaced.
+    pub fn admit(&self, may_use_reserve: bool) -> Result<Option<InUse>, RpcError> {
+        if self.lacks_tls {
+            return Err(RpcError::new(Reason::Unauthenticated, NEEDS_TLS));
+        }
+
+        let places = &self.shared.places;
+        if !places.request(&self.place, may_use_reserve) {
+            return Err(RpcError::node_busy("the request", places.max(), "connections are open"));
+        }
+        Ok(InUse::of(&self.place))
+    }
+
+    /// The one value that the server keeps for as long as the connection. `None` if that has another type.
     pub fn attachment<T: Any + Send + Sync>(&self, create: impl FnOnce() -> T) -> Option<&T> {
         self.attachment.get_or_init(|| Box::new(create())).downcast_ref()
     }
@@ -391,4 +411,4 @@ impl Connected for Connection {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

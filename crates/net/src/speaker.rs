@@ -13,8 +13,8 @@ pub trait Claims: Send + Sync + 'static {
     fn check(&self, certified: &MemberNames, node: NodeId) -> Result<(), Status>;
 }
 
-/// The other end of a request on the peer port. A layer of that port puts it into the extensions.
-#[derive(Clone)]
+/// The other end of a request on the peer port. That port puts it into the extensions.
+#[derive(Clone, Default)]
 pub struct Speaker {
     /// `None` without TLS, where every claim is believed.
     certified: Option<(MemberNames, Arc<dyn Claims>)>,
@@ -25,13 +25,13 @@ impl Speaker {
         Self { certified: Some((names, claims)) }
     }
 
-    /// Fails if the connection has TLS and the layer has not seen the request.
+    /// Fails if the connection has TLS and the peer port has not seen the request.
     pub fn of<T>(request: &Request<T>) -> Result<Self, Status> {
-        let is_tls = request.extensions().get::<Remote>().is_some_and(|remote| remote.is_tls);
+        let is_tls = Remote::of(request.extensions()).is_some_and(|remote| remote.is_tls);
         match request.extensions().get::<Self>() {
             Some(speaker) => Ok(speaker.clone()),
             None if is_tls => Err(Status::permission_denied("only members may make this call, on the peer port")),
-            None => Ok(Self { certified: None }),
+            None => Ok(Self::default()),
         }
     }
 

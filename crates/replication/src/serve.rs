@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 use understudy_api::error::RpcError;
 use understudy_api::internal;
 use understudy_api::internal::replication_server::ReplicationServer;
+use understudy_net::listen::Remote;
 use understudy_net::slots::{SenderSlot, SenderSlots};
 use understudy_net::speaker::Speaker;
 use understudy_rules::settings::Settings;
@@ -183,7 +184,8 @@ impl<H: UpstreamHooks> internal::replication_server::Replication for Replication
         &self,
         request: Request<Streaming<internal::FromStandby>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
-        let (address, speaker) = (request.remote_addr(), Speaker::of(&request)?);
+        let address = Remote::of(request.extensions()).map(|remote| remote.address);
+        let speaker = Speaker::of(&request)?;
         let mut inbound = request.into_inner();
         let start = self.read_start(&mut inbound).await?;
         if start.fetch.is_none() {

@@ -201,16 +201,10 @@ impl Server {
         let hooks = Hooks::start(node.handles(), command);
         let (running, config) = watch::channel(Arc::new(config));
         tokio::spawn(reload_settings(Arc::clone(node.handles()), running, reload));
-        let (health, clients, serving, shared) = grpc::spawn(
-            &node,
-            ports,
-            Arc::clone(&logins),
-            config.clone(),
-            &telemetry,
-            collector.clone(),
-            &stop_serving,
-        )
-        .await;
+        let parts =
+            grpc::Parts::start(node.handles(), Arc::clone(&logins), config.clone(), &telemetry, collector.clone());
+        let (health, serving) = grpc::spawn(&node, &parts, ports).await;
+        let grpc::Parts { shared, clients, .. } = parts;
         let usage = Arc::clone(&shared.usage);
         if let Some(port) = http {
             let (node, instruments) = (node.handles(), telemetry.instruments());

@@ -11,9 +11,10 @@ use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::{Code, Status};
 use understudy_database::memory::{Account, COUNTED_BYTES_MIN};
+use understudy_front::methods::Method;
 
 use super::{HEADER_BYTES, Resources, json, next_frame};
-use crate::methods::{Kind, Method};
+use crate::methods::descriptor;
 
 /// Waits for the first message, because an error in its place decides the HTTP status.
 pub(super) async fn to_json(
@@ -22,7 +23,7 @@ pub(super) async fn to_json(
     resources: Arc<Resources>,
     account: Account,
 ) -> Response<Body> {
-    let (is_stream, output) = (method.kind == Kind::Stream, method.descriptor().output());
+    let (is_stream, output) = (method.streams_answers, descriptor(method).output());
     let (head, body) = response.into_parts();
     let mut texts = Texts { body, rest: Bytes::new(), is_stream, output, resources, account };
     let first = match check(&head.headers) {

@@ -201,11 +201,11 @@ mod tests {
     use understudy_etcd_api::etcdserverpb::{TxnRequest, compare, request_op};
 
     use super::*;
-    use crate::methods::Method;
+    use crate::methods::{descriptor, of_json};
 
     fn txn(text: &str) -> Result<TxnRequest, Status> {
         assert_eq!(Scanner::default().scan(text.as_bytes())?, Some(text.len()));
-        let kind = Method::of_json("/v3/kv/txn").unwrap().descriptor().input();
+        let kind = descriptor(of_json("/v3/kv/txn").unwrap()).input();
         Ok(TxnRequest::decode(to_message(kind, text.into())?.slice(HEADER_BYTES..)).unwrap())
     }
 

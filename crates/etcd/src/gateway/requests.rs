@@ -12,12 +12,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
 use understudy_front::budget::{Reserved, SMALL_BYTES_MAX, SharedReserved};
+use understudy_front::methods::Method;
 
 use super::json::{self, Scanner};
 use super::{Resources, next_frame};
 use crate::error::{EtcdError, translate};
-use crate::methods::{Kind, Method};
-use crate::{OPEN_BYTES_MAX, REQUEST_BYTES_MAX, STREAM_BYTES_MAX};
+use crate::methods::descriptor;
 
 /// The time within which an object must arrive once it has begun, and for which the rest of a body is discarded.
 const ARRIVAL_MAX: Duration = Duration::from_secs(10);
@@ -29,17 +29,8 @@ pub(super) fn from_json(
     resources: Arc<Resources>,
     reserved: Option<SharedReserved>,
 ) -> Body {
-    let descriptor = method.descriptor();
-    let is_stream = descriptor.is_client_streaming();
-    let reader = Reader {
-        body,
-        rest: Bytes::new(),
-        path: method.path,
-        kind: method.kind,
-        input: descriptor.input(),
-        resources,
-        reserved,
-    };
+    let is_stream = method.streams_requests;
+    let reader = Reader { body, rest: Bytes::new(), method, input: descriptor(method).input(), resources, reserved };
     let messages = futures::stream::try_unfold(Some(reader), move |reader| async move {
         let Some(mut reader) = reader else { return Ok::<_, Status>(None) };
         // The budget leaves time for a wait, but the client gets none of it.
@@ -68,8 +59,7 @@ struct Reader {
     body: Body,
     /// What has arrived and is not part of an object yet.
     rest: Bytes,
-    path: &'static str,
-    kind: Kind,
+    method: &'static Method,
     input: MessageDescriptor,
     resources: Arc<Resources>,
     /// For the latest object; `None` if objects are not counted.
@@ -113,7 +103,7 @@ impl Reader {
                 *reserved.lock() = Reserved::default();
 
                 let began = Instant::now();
-                let reserving = self.resources.budget.reserve_text(self.path, reserved_bytes);
+                let reserving = self.resources.budget.reserve_text(self.method.kind, reserved_bytes);
                 let granted = reserving.await.map_err(translate)?;
                 *reserved.lock() = granted;
                 until += began.elapsed();
@@ -141,12 +131,7 @@ impl Reader {
 
     /// Leaves room for base64 and the names of fields.
     fn text_bytes_max(&self) -> usize {
-        let message_bytes_max = match self.kind {
-            Kind::Open => OPEN_BYTES_MAX,
-            Kind::Stream => STREAM_BYTES_MAX,
-            Kind::Plain | Kind::Waiting => REQUEST_BYTES_MAX,
-        };
-        message_bytes_max / 2 * 3
+        self.method.bytes_max / 2 * 3
     }
 
     /// Replaces `rest`. Returns false at the end of the body.

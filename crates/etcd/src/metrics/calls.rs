@@ -1,30 +1,30 @@
 //! Counts the calls of the port as etcd does. A stream is handled only when it ends: dashboards show the open ones as the
 //! difference between started and handled calls.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, Either};
 use futures::{FutureExt, TryFutureExt};
 use http::{HeaderMap, Request, Response};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tonic::body::Body;
 use tonic::{Code, Status};
-use tower::Service;
+use understudy_front::admission::Admission;
+use understudy_front::methods::Method;
+use understudy_front::services::Reply;
 use understudy_telemetry::exposition::Exposition;
 use understudy_telemetry::instruments::{Counter, Histogram};
 
 use super::{Metrics, table};
-use crate::methods::{Kind, METHODS};
+use crate::methods::{descriptor, is_etcds};
 
 const CODES: usize = Code::Unauthenticated as usize + 1;
 
 pub(crate) struct Calls {
-    /// In the order of [`METHODS`].
+    /// In the order of [`Method::all`].
     methods: Vec<MethodCounts>,
     received_bytes: Counter,
     sent_bytes: Counter,
@@ -39,18 +39,14 @@ struct MethodCounts {
 
 impl Calls {
     pub(super) fn new() -> Self {
-        let methods = METHODS.iter().map(|_| MethodCounts::default()).collect();
+        let methods = Method::all().iter().map(|_| MethodCounts::default()).collect();
         Self { methods, received_bytes: Counter::default(), sent_bytes: Counter::default() }
     }
 
     pub(super) fn collect(&self, out: &mut Exposition) {
         let mut failed_writes = 0;
-        for (index, (method, counts)) in METHODS.iter().zip(&self.methods).enumerate() {
-            // Some methods have a second row, for another path in the gateway.
-            if index_of(method.path) != Some(index) {
-                continue;
-            }
-            let descriptor = method.descriptor();
+        for (method, counts) in Method::all().iter().zip(&self.methods).filter(|(method, _)| is_etcds(method)) {
+            let descriptor = descriptor(method);
             let service = descriptor.parent_service().full_name();
             let name = descriptor.name();
             let kind = match (descriptor.is_client_streaming(), descriptor.is_server_streaming()) {
@@ -65,7 +61,7 @@ impl Calls {
                     out.count(&table::HANDLED, &[kind, service, name, &name_in_go(code)], count.get());
                 }
             }
-            if matches!(method.kind, Kind::Open | Kind::Plain) && counts.started.get() > 0 {
+            if !method.is_etcd_stream && counts.started.get() > 0 {
                 out.histogram(&table::HANDLING, &[kind, service, name], &counts.duration);
             }
             if matches!(name, "Put" | "DeleteRange" | "Txn") {
@@ -77,10 +73,6 @@ impl Calls {
         out.count(&table::RECEIVED, &[], self.received_bytes.get());
         out.count(&table::SENT, &[], self.sent_bytes.get());
     }
-}
-
-fn index_of(path: &str) -> Option<usize> {
-    METHODS.iter().position(|method| method.path == path)
 }
 
 fn name_in_go(code: Code) -> String {
@@ -124,42 +116,35 @@ fn data_bytes(frame: &Frame<Bytes>) -> u64 {
     frame.data_ref().map_or(0, |data| data.len() as u64)
 }
 
-#[derive(Clone)]
-pub(crate) struct Counted<S> {
-    pub inner: S,
-    pub metrics: Arc<Metrics>,
-}
+impl Metrics {
+    /// Passes the call on to the admission.
+    pub fn count(
+        self: &Arc<Self>,
+        admission: &Arc<Admission>,
+        method: &'static Method,
+        request: Request<Body>,
+    ) -> Reply {
+        if !is_etcds(method) {
+            return admission.call(method, request);
+        }
 
-impl<S> Service<Request<Body>> for Counted<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Some(index) = index_of(request.uri().path()) else { return Either::Left(self.inner.call(request)) };
-        let metrics = Arc::clone(&self.metrics);
+        let index = method.index;
+        let metrics = Arc::clone(self);
         metrics.calls.methods[index].started.increment();
         let mut call =
             RunningCall { metrics: Arc::clone(&metrics), index, began: Instant::now(), code: Code::Cancelled };
 
         let request =
             request.map(|body| inspected(body, move |frame| metrics.calls.received_bytes.add(data_bytes(frame))));
-        let answer = self.inner.call(request).map_ok(move |response: Response<Body>| {
+        let answer = admission.call(method, request).map_ok(move |response: Response<Body>| {
             // The gateway need not read the trailers of a single answer.
-            if METHODS[index].kind != Kind::Stream {
+            if !method.streams_answers {
                 call.code = Code::Ok;
             }
             call.note_status(response.headers());
             response.map(|body| inspected(body, move |frame| call.note_sent(frame)))
         });
-        Either::Right(answer.boxed())
+        answer.boxed()
     }
 }
 

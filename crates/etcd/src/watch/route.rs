@@ -1,57 +1,36 @@
 //! Serves the stream of watches in place of the generated code, which would keep a buffer of the size of the largest message
 //! until the stream ends. Here each batch is a frame of its own, which the budget of answers counts until it is sent.
 
-use std::convert::Infallible;
-use std::future::{Ready, ready};
+use std::future::ready;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures::StreamExt;
-use http::header::CONTENT_TYPE;
-use http::{HeaderMap, Request, Response};
+use http::{Request, Response};
 use hyper::body::{Body as HttpBody, Frame};
 use tonic::body::Body;
-use tonic::metadata::GRPC_CONTENT_TYPE;
-use tonic::server::NamedService;
 use tonic::{Status, Streaming};
 use tonic_prost::ProstDecoder;
-use tower::Service;
-use understudy_etcd_api::etcdserverpb::{WatchResponse, watch_server};
-use understudy_front::frames::encode;
+use understudy_etcd_api::etcdserverpb::WatchResponse;
+use understudy_front::frames::{encode, response, trailers};
+use understudy_front::methods::ETCD_STREAM_BYTES_MAX;
+use understudy_front::services::Handler;
 
 use super::WatchService;
-use crate::STREAM_BYTES_MAX;
 use crate::answers::Answers;
 
-impl NamedService for WatchService {
-    const NAME: &'static str = watch_server::SERVICE_NAME;
-}
-
-impl Service<Request<Body>> for WatchService {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Ready<Result<Response<Body>, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        ready(Ok(respond(self, request).unwrap_or_else(Status::into_http)))
+impl WatchService {
+    pub(crate) fn into_handler(self) -> Handler {
+        Arc::new(move |request| Box::pin(ready(Ok(respond(&self, request).unwrap_or_else(Status::into_http)))))
     }
 }
 
 fn respond(service: &WatchService, request: Request<Body>) -> Result<Response<Body>, Status> {
-    if request.uri().path() != "/etcdserverpb.Watch/Watch" {
-        return Err(Status::unimplemented(""));
-    }
-    let decode = |body: Body| Streaming::new_request(ProstDecoder::default(), body, None, Some(STREAM_BYTES_MAX));
+    let decode = |body: Body| Streaming::new_request(ProstDecoder::default(), body, None, Some(ETCD_STREAM_BYTES_MAX));
     let batches = service.watch(tonic::Request::from_http(request).map(decode))?;
-
-    let mut response = Response::new(Body::new(Batches(Some(batches))));
-    response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-    Ok(response)
+    Ok(response(Body::new(Batches(Some(batches)))))
 }
 
 /// `None` after the status has been sent.
@@ -75,7 +54,6 @@ impl HttpBody for Batches {
         };
 
         self.0 = None;
-        let mut trailers = HeaderMap::new();
-        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
+        Poll::Ready(Some(trailers(&status)))
     }
 }

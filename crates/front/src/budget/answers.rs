@@ -11,7 +11,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use http::{Extensions, HeaderMap};
+use http::Extensions;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tonic::Status;
 use tonic::body::Body;
@@ -20,8 +20,9 @@ use understudy_database::memory::{Account, COUNTED_BYTES_MIN, Connection, Grant,
 use understudy_net::listen::{ConnectionInfo, Outflow};
 use understudy_telemetry::instruments::Instruments;
 
-use super::calls::Answer;
 use super::{Budget, remote_address};
+use crate::frames::trailers;
+use crate::methods::Answer;
 
 struct Client {
     outflow: Outflow,
@@ -125,9 +126,7 @@ impl HttpBody for AnswerBody {
                 Ok(None) => {}
                 Err(refusal) => {
                     self.inner = Body::empty();
-                    let mut trailers = HeaderMap::new();
-                    let added = Status::from(refusal).add_header(&mut trailers);
-                    return Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))));
+                    return Poll::Ready(Some(trailers(&refusal.into())));
                 }
             }
         }

@@ -9,7 +9,7 @@ pub(super) const FIELD_BYTES: usize = size_of::<v1::CommitRequest>();
 
 /// The type of a message, as far as it matters here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Shape {
+pub(crate) enum Shape {
     /// Its fields have no repeated fields.
     Flat,
     Batch,

@@ -6,19 +6,19 @@ use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_types::limits::at_most;
 
-use super::calls::Call;
 use super::fields::{FIELD_BYTES, Fields};
 use super::{Budget, Reserved, SMALL_BYTES_MAX, Waiting};
+use crate::methods::Method;
 
 impl Budget {
     pub fn reserve_pipeline(&self) -> Result<Reserved, RpcError> {
         self.requests.reserve_pipeline()
     }
 
-    /// `message` is the encoded request of the unary call at `path`. An incomplete result needs [`Self::wait_for_call`].
-    pub fn reserve_call(&self, path: &str, message: &[u8]) -> Result<Reserved, RpcError> {
+    /// `message` is the encoded request of the unary call. An incomplete result needs [`Self::wait_for_call`].
+    pub fn reserve_call(&self, method: &Method, message: &[u8]) -> Result<Reserved, RpcError> {
         at_most("a request in a pipeline", message.len(), SMALL_BYTES_MAX, "bytes")?;
-        let Call { kind, shape, .. } = Call::of(path);
+        let Method { kind, shape, .. } = *method;
         let mut reserved = self.requests.reserve_slot(kind);
         self.requests.add_message(&mut reserved, kind, message.len(), None);
 
@@ -33,11 +33,11 @@ impl Budget {
     /// The call keeps `bytes` in memory meanwhile.
     pub fn wait_for_call(
         &self,
-        path: &str,
+        method: &Method,
         reserved: Reserved,
         bytes: usize,
         deadline: Instant,
     ) -> Result<Waiting, RpcError> {
-        self.requests.wait(Call::of(path).kind, reserved, bytes, deadline)
+        self.requests.wait(method.kind, reserved, bytes, deadline)
     }
 }

@@ -11,7 +11,7 @@ use understudy_api::error::RpcError;
 
 use super::Budget;
 
-/// The HTTP/2 windows of a port. A request has them among its extensions if they are not those for clients.
+/// The HTTP/2 windows of a port.
 #[derive(Debug, Clone, Copy)]
 pub struct Windows {
     pub stream_bytes: u32,

@@ -17,7 +17,9 @@ use understudy_api::error::RpcError;
 use understudy_types::limits;
 
 use super::fields::{FIELD_BYTES, Fields};
-use super::{ARRIVAL_BYTES_PER_SECOND, Budget, HEADER_BYTES, Kind, SMALL_BYTES_MAX, SharedReserved, Waiting, Windows};
+use super::{
+    ARRIVAL_BYTES_PER_SECOND, Budget, HEADER_BYTES, Kind, SMALL_BYTES_MAX, SharedReserved, TooLarge, Waiting, Windows,
+};
 
 /// The position within the body of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +50,7 @@ pub(super) struct Counted {
     pub windows: Windows,
     pub message_bytes: usize,
     pub message_bytes_max: usize,
-    pub too_large: Option<fn() -> Status>,
+    pub too_large: TooLarge,
     pub progress: Progress,
     /// The time by which the message must have arrived.
     pub until: Instant,
@@ -93,15 +95,14 @@ impl Counted {
     }
 
     fn reserve_message(&mut self, length: usize) -> Result<(), Status> {
-        if length <= self.message_bytes_max {
-            self.message_bytes = length;
-            let text = self.text.take().map(|text| std::mem::take(&mut *text.lock()));
-            self.budget.requests.add_message(&mut self.held.lock(), self.kind, length, text);
-            let slow = Duration::from_secs((length / ARRIVAL_BYTES_PER_SECOND) as u64);
-            self.until += slow;
-        } else if let Some(too_large) = self.too_large {
-            return Err(too_large());
+        if length > self.message_bytes_max {
+            return Err((self.too_large)(length, self.message_bytes_max));
         }
+
+        self.message_bytes = length;
+        let text = self.text.take().map(|text| std::mem::take(&mut *text.lock()));
+        self.budget.requests.add_message(&mut self.held.lock(), self.kind, length, text);
+        self.until += Duration::from_secs((length / ARRIVAL_BYTES_PER_SECOND) as u64);
         self.progress = if length == 0 { Progress::Done } else { Progress::Message { missing: length } };
         Ok(())
     }

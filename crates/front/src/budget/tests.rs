@@ -1,22 +1,25 @@
 use std::pin::Pin;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures::FutureExt;
 use hyper::body::{Body as HttpBody, Frame};
-use tokio::net::TcpListener;
-use tokio_stream::wrappers::TcpListenerStream;
-use tonic::transport::{Channel, Endpoint, Server};
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response as Answer};
+use tower::Service;
 use understudy_api::error::Reason;
 use understudy_api::v1;
 use understudy_api::v1::kv_client::KvClient;
 use understudy_api::v1::kv_server::{Kv, KvServer};
-use understudy_database::memory::requests::RequestLimits;
 use understudy_rules::resources::memory::MemoryPlan;
 use understudy_telemetry::collect::resident_bytes;
 use understudy_types::limits;
 
 use super::fields::FIELD_BYTES;
+use super::pool::RequestLimits;
 use super::*;
+use crate::admission::tests::Node;
+use crate::services::Services;
 
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 const MIB: usize = 1 << 20;
@@ -29,7 +32,7 @@ fn widest() -> Limits {
 fn the_largest_commit_fits_into_the_smallest_memory() {
     let limits = Limits::for_clients(&MemoryPlan::new(0));
     let fields = limits::COMMIT_OPERATIONS_MAX + 2 * limits::BATCH_COMMITS_MAX;
-    assert!(crate::REQUEST_BYTES_MAX + fields * FIELD_BYTES <= limits.large_bytes);
+    assert!(crate::methods::REQUEST_BYTES_MAX + fields * FIELD_BYTES <= limits.large_bytes);
 }
 
 /// A service that accepts everything. Each read finds the value.
@@ -81,15 +84,8 @@ async fn served(limits: Limits) -> (Arc<Budget>, String) {
 
 async fn served_with(limits: Limits, value: Bytes) -> (Arc<Budget>, String) {
     let budget = Budget::new(limits, &Arc::default());
-    let service = KvServer::new(Sink { value }).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let service = Budgeted::new(service, &budget, MESSAGE_BYTES_MAX);
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = format!("http://{}", listener.local_addr().expect("an address"));
-    let router = Server::builder()
-        .initial_stream_window_size(understudy_net::dial::STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(understudy_net::dial::CONNECTION_WINDOW_BYTES)
-        .add_service(service);
-    tokio::spawn(router.serve_with_incoming(TcpListenerStream::new(listener)));
+    let node = Node::with(Budgets(std::array::from_fn(|_| Arc::clone(&budget))), false);
+    let address = node.serve(crate::services!(Services::default(); KvServer::new(Sink { value })), 100).await;
     (budget, address)
 }
 
@@ -271,7 +267,7 @@ async fn waiting_commits_do_not_block_reads() {
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_commits_do_not_block_their_connection() {
     let (budget, address) = served(widest()).await;
-    let all = budget.reserve_text("", widest().large_bytes).await.unwrap();
+    let all = budget.reserve_text(Kind::Other, widest().large_bytes).await.unwrap();
     let mut client = KvClient::new(connect(&address).await);
     let mut commits = tokio::task::JoinSet::new();
     for _ in 0..8 {
@@ -292,19 +288,19 @@ async fn waiting_commits_do_not_block_their_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_waits_until_its_deadline_and_a_keep_alive_does_not_wait() {
-    const GET: &str = "/understudy.v1.Kv/Get";
+    let get = Method::of("/understudy.v1.Kv/Get");
     let one = RequestLimits { requests: 1, small_bytes: MIB };
     let budget = Budget::new(Limits { commits: one, others: one, large_bytes: MIB, ..widest() }, &Arc::default());
     let _slots = [Kind::Commit, Kind::Other].map(|kind| budget.requests.reserve_slot(kind));
     let deadline = wait_deadline(Some(Duration::from_secs(90)));
-    let wait = || budget.wait_for_call(GET, budget.reserve_call(GET, b"").unwrap(), 0, deadline);
+    let wait = || budget.wait_for_call(get, budget.reserve_call(get, b"").unwrap(), 0, deadline);
     assert_eq!(wait().unwrap().await.unwrap_err().reason, Reason::NodeBusy);
     assert!(Instant::now() >= deadline);
 
     let _queue: Vec<_> = (0..1_000).map_while(|_| wait().ok()).collect();
     assert!(wait().is_err());
     for path in ["/understudy.v1.Leases/KeepAlive", "/understudy.v1.Slots/AdvanceSlot"] {
-        assert!(budget.reserve_call(path, b"12").unwrap().is_complete());
+        assert!(budget.reserve_call(Method::of(path), b"12").unwrap().is_complete());
     }
 }
 
@@ -345,8 +341,7 @@ async fn answers_are_counted_until_the_client_takes_them() {
 async fn a_stream_is_slowed_if_there_is_no_room_for_its_next_message() {
     let budget = Budget::new(Limits { answer_bytes: 2 * MIB, ..widest() }, &Arc::default());
     let messages = Incomplete { header: None, chunk: vec![1; MIB].into(), left: 5 };
-    let counting =
-        Budgeted::new((), &budget, 0).count_answer(&mut Extensions::new(), super::Answer::Stream, Instant::now());
+    let counting = budget.count_answer(super::Answer::Stream, &Extensions::new(), None, Instant::now()).unwrap();
     let mut stream = AnswerBody::new(Body::new(messages), counting);
     let mut next = || std::future::poll_fn(|context| Pin::new(&mut stream).poll_frame(context)).now_or_never();
 
@@ -366,7 +361,7 @@ fn counted(budget: &Arc<Budget>) -> Counted {
         fields: Some(Fields::new(fields::Shape::Batch)),
         held: Arc::default(),
         message_bytes_max: MESSAGE_BYTES_MAX,
-        too_large: None,
+        too_large: |_, _| Status::out_of_range(""),
         progress: Progress::Header { seen: 0, length: 0 },
         until: Instant::now(),
         deadline: wait_deadline(None),
@@ -419,9 +414,8 @@ fn a_second_message_and_an_oversized_message_reserve_nothing() {
     let mut body = counted(&budget);
     body.inspect(&[0, 0, 0, 0, 1, 7]).expect("a message");
     assert_eq!(body.inspect(&[0]).expect_err("another").code(), Code::InvalidArgument);
-    // The decoder refuses this length.
     let mut body = counted(&budget);
-    body.inspect(&[0, 0xff, 0xff, 0xff, 0xff]).expect("a header");
+    assert_eq!(body.inspect(&[0, 0xff, 0xff, 0xff, 0xff]).expect_err("too large").code(), Code::OutOfRange);
     assert_eq!(budget.requests.held_bytes(), 1);
 }
 

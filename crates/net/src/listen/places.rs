@@ -3,7 +3,8 @@
 //! A new connection gets an ordinary place as long as there is one. The client port also has a few places for operators
 //! and health probes. There a connection serves only their requests and keep-alives, until an ordinary place is free. When these places
 //! are taken, too, a new connection displaces one that has not sent a request yet, or else the one whose last request
-//! is the oldest. So idle clients, and clients that reconnect again and again, do not lock out an operator, nor the
+//! is the oldest. It passes over those that are [`InUse`] while there are others.
+//! So idle clients, and clients that reconnect again and again, do not lock out an operator, nor the
 //! probe of an orchestrator that would restart a healthy primary.
 //!
 //! The decision depends on the request and not on the address: clients may run on the same machine as an operator, or
@@ -27,6 +28,8 @@ const OPERATORS_MAX: usize = 32;
 pub(super) struct Place {
     /// Changes only under the lock of [`Places`].
     is_ordinary: AtomicBool,
+    /// The number of its [`InUse`].
+    calls: AtomicU64,
     /// Cancelled when another connection takes the place.
     displaced: CancellationToken,
     pub sent_bytes: AtomicU64,
@@ -39,6 +42,7 @@ impl Place {
     fn new(is_ordinary: bool) -> Arc<Self> {
         Arc::new(Self {
             is_ordinary: AtomicBool::new(is_ordinary),
+            calls: AtomicU64::new(0),
             displaced: CancellationToken::new(),
             sent_bytes: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
@@ -48,6 +52,25 @@ impl Place {
 
     pub fn displaced(&self) -> &CancellationToken {
         &self.displaced
+    }
+}
+
+/// A call in progress in a place for operators.
+pub struct InUse(Arc<Place>);
+
+impl InUse {
+    pub(super) fn of(place: &Arc<Place>) -> Option<Self> {
+        if place.is_ordinary.load(Ordering::Acquire) {
+            return None;
+        }
+        place.calls.fetch_add(1, Ordering::Relaxed);
+        Some(Self(Arc::clone(place)))
+    }
+}
+
+impl Drop for InUse {
+    fn drop(&mut self) {
+        self.0.calls.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -135,8 +158,11 @@ impl Places {
             return None;
         }
         if taken.new.len() + taken.operators.len() >= self.operators_max {
-            let displaced = taken.new.pop_front().or_else(|| taken.operators.pop_front());
-            displaced.expect("the places for operators are taken").displaced.cancel();
+            let is_in_use = |place: &&Arc<Place>| place.calls.load(Ordering::Relaxed) > 0;
+            let first_idle = taken.new.iter().chain(&taken.operators).min_by_key(is_in_use);
+            let displaced = Arc::clone(first_idle.expect("the places for operators are taken"));
+            taken.remove(&displaced);
+            displaced.displaced.cancel();
         }
         let place = Place::new(false);
         taken.new.push_back(Arc::clone(&place));
@@ -222,6 +248,23 @@ mod tests {
         }
         assert!(operators.iter().all(|operator| places.request(operator, true)));
         assert_eq!(places.taken(), (10, 4));
+    }
+
+    #[test]
+    fn a_connection_with_a_call_in_progress_is_displaced_last() {
+        let (places, _ordinary) = full();
+        let come = || places.admit().filter(|place| places.request(place, true)).expect("a place");
+        let undoing = come();
+        let call = InUse::of(&undoing);
+        assert!(!places.request(&undoing, false));
+        for _ in 0..100 {
+            come();
+        }
+        assert!(!undoing.displaced().is_cancelled());
+
+        drop(call);
+        come();
+        assert!(undoing.displaced().is_cancelled());
     }
 
     #[test]

@@ -1,8 +1,13 @@
+use std::convert::Infallible;
+
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream as RawStream;
 use tonic::Code;
+use tonic::body::Body;
+use tonic::service::Routes;
 use tonic::transport::{Channel, Server};
-use understudy_api::error::{Reason, RpcError};
+use tower::ServiceExt;
+use tower::util::BoxCloneService;
 use understudy_api::v1;
 use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_api::v1::kv_client::KvClient;
@@ -12,6 +17,17 @@ use super::*;
 use crate::{Dialer, Tuning};
 
 const CLIENTS_MAX: usize = 10;
+
+/// Asks the connection before each request. Only the calls of `Kv` may not use the reserve.
+pub(crate) fn admitting(routes: Routes) -> BoxCloneService<http::Request<Body>, http::Response<Body>, Infallible> {
+    BoxCloneService::new(tower::service_fn(move |request: http::Request<Body>| {
+        let connection = request.extensions().get::<ConnectionInfo>().expect("a connection");
+        match connection.admit(!request.uri().path().contains(".Kv/")) {
+            Ok(_) => routes.clone().oneshot(request).left_future(),
+            Err(refusal) => ready(Ok(tonic::Status::from(refusal).into_http())).right_future(),
+        }
+    }))
+}
 
 struct Port {
     address: std::net::SocketAddr,
@@ -35,8 +51,8 @@ impl Port {
         let router = Server::builder()
             .http2_keepalive_interval(Some(ping_interval))
             .http2_keepalive_timeout(Some(ping_timeout))
-            .layer(PlacedLayer)
-            .add_routes(tonic::service::Routes::default());
+            .layer(tower::layer::layer_fn(admitting))
+            .add_routes(Routes::default());
         let task = tokio::spawn(async move {
             router.serve_with_incoming(incoming).await.expect("it serves until it is aborted");
         });

@@ -18,7 +18,7 @@ use understudy_types::text::with_causes;
 
 use super::*;
 use crate::cert::{Ca, Issued, Validity};
-use crate::listen::{self, PREFACE_TIMEOUT, PlacedLayer, Places, Remote};
+use crate::listen::{self, PREFACE_TIMEOUT, Places, Remote};
 use crate::{DialError, Dialer, Tuning};
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -103,12 +103,19 @@ impl Served {
         let ((seen, remotes), (_reporter, health)) =
             (mpsc::unbounded_channel(), tonic_health::server::health_reporter());
         let record = tower::util::MapRequestLayer::new(move |request: http::Request<tonic::body::Body>| {
-            drop(seen.send(request.extensions().get::<Remote>().unwrap().clone()));
+            let connection = request.extensions().get::<listen::ConnectionInfo>().unwrap();
+            if connection.admit(true).is_ok() {
+                drop(seen.send(connection.remote().clone()));
+            }
             request
         });
         let incoming = listen::accept(listener, Arc::clone(&places), tls, preface_timeout);
         tokio::spawn(
-            Server::builder().layer(PlacedLayer).layer(record).add_service(health).serve_with_incoming(incoming),
+            Server::builder()
+                .layer(record)
+                .layer(tower::layer::layer_fn(listen::tests::admitting))
+                .add_service(health)
+                .serve_with_incoming(incoming),
         );
         Self { address, places, remotes, _reporter }
     }

@@ -6,7 +6,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 
 use super::Login;
 
-const PREFIX: &str = "ust1.";
+/// Tells our tokens, valid or not, from those of other systems.
+pub const PREFIX: &str = "ust1.";
 /// A token with the longest name has 156 bytes.
 const TOKEN_BYTES_MAX: usize = 256;
 

@@ -7,8 +7,7 @@ use tonic::{Request, Response, Status};
 use understudy_admin::Admin;
 use understudy_admin::backups::Backups;
 use understudy_api::v1;
-use understudy_front::caller::caller;
-use understudy_front::deadline::deadline;
+use understudy_front::call::{Call, caller};
 use understudy_member::view::NodeView;
 use understudy_types::WatchExt;
 
@@ -131,7 +130,7 @@ impl v1::cluster_server::Cluster for ClusterService {
         &self,
         request: Request<v1::CreateRestorePointRequest>,
     ) -> Result<Response<v1::CreateRestorePointResponse>, Status> {
-        let deadline = deadline(&request, self.view.get().commit_deadline());
+        let deadline = Call::of(&request)?.within(self.view.get().commit_deadline());
         Ok(Response::new(
             self.admin.create_restore_point(&caller(&request)?, &request.into_inner().name, deadline).await?,
         ))
@@ -141,7 +140,7 @@ impl v1::cluster_server::Cluster for ClusterService {
         &self,
         request: Request<v1::SwitchSegmentRequest>,
     ) -> Result<Response<v1::SwitchSegmentResponse>, Status> {
-        let deadline = deadline(&request, self.view.get().commit_deadline());
+        let deadline = Call::of(&request)?.within(self.view.get().commit_deadline());
         Ok(Response::new(self.admin.switch_segment(&caller(&request)?, deadline).await?))
     }
 }

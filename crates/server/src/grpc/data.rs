@@ -1,4 +1,4 @@
-//! What the services `Kv`, `Leases`, `TwoPhase` and `Revisions` of one port share.
+//! What the services `Kv`, `Leases`, `TwoPhase` and `Revisions` share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,17 +24,11 @@ pub(super) const LINEARIZABLE: Consistency = Consistency::Linearizable { token: 
 pub struct DataService {
     pub database: Arc<Database>,
     pub links: Arc<Links>,
-    /// `Never` on the peer port, so that a request makes at most one hop.
-    pub forwarding: Forwarding,
     pub telemetry: Telemetry,
     pub clock: Arc<dyn Clock>,
 }
 
 impl DataService {
-    pub(super) fn call_of<M>(&self, request: &Request<M>) -> Result<Call, Status> {
-        Call::on_port(request, self.forwarding)
-    }
-
     /// Answers a read where the database routes it. `here` gets the time that it may wait. `there` sends the request to the primary,
     /// whose answer is passed on as it is.
     pub(super) async fn read<A, H, T>(

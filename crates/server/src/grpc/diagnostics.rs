@@ -1,6 +1,6 @@
 //! The service `Diagnostics`, and its counterpart on the peer port. Both translate to [`Admin`] and [`Bundler`].
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -10,35 +10,13 @@ use understudy_admin::Admin;
 use understudy_api::internal::PackedDiagnostics;
 use understudy_api::internal::own_diagnostics_server::OwnDiagnostics;
 use understudy_api::v1;
-use understudy_database::Database;
-use understudy_front::caller::caller;
-use understudy_front::tracked::{Api, TrackedLayer};
+use understudy_front::call::caller;
 use understudy_member::node::NodeHandles;
 use understudy_telemetry::collect::Collector;
-use understudy_types::WatchReceiverExt;
 
 use crate::bundle::Bundler;
 use crate::config::{RunningConfig, ServerConfig};
 use crate::http::console::Shared;
-
-static API: LazyLock<Api> = LazyLock::new(|| Api::new("native", v1::FILE_DESCRIPTOR_SET));
-
-/// Starts the tasks that record the activity, and returns the layer for the client port.
-pub fn track(node: &NodeHandles, database: &Database, mut config: watch::Receiver<Arc<ServerConfig>>) -> TrackedLayer {
-    let activity = Arc::clone(database.activity());
-    let recording = Arc::clone(&activity).run(node.view.subscribe());
-    tokio::spawn(node.stop_serving.clone().run_until_cancelled_owned(recording));
-
-    tokio::spawn(async move {
-        loop {
-            activity.set_slow_call_ms(config.get_and_update().slow_call_time);
-            if config.changed().await.is_err() {
-                return;
-            }
-        }
-    });
-    TrackedLayer { activity: Arc::clone(database.activity()), api: &API }
-}
 
 #[derive(Clone)]
 pub struct DiagnosticsService {

@@ -7,7 +7,7 @@ use understudy_admin::doctor::own_status;
 use understudy_api::internal::examination_server::Examination;
 use understudy_api::internal::{OwnStatusRequest, OwnStatusResponse};
 use understudy_database::Database;
-use understudy_front::caller::caller;
+use understudy_front::call::caller;
 use understudy_member::node::NodeHandles;
 use understudy_subscriber::Workers;
 

@@ -241,12 +241,12 @@ impl v1::kv_server::Kv for DataService {
     type WatchStream = watch::WatchStream;
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let call = self.call_of(&request)?;
+        let call = Call::of(&request)?;
         Ok(Response::new(self.answer_get(&call, request.get_ref()).await?))
     }
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
-        let call = self.call_of(&request)?;
+        let call = Call::of(&request)?;
         let request = request.into_inner();
         let consistency = read_consistency(&request.options.clone().unwrap_or_default())?;
 
@@ -259,7 +259,7 @@ impl v1::kv_server::Kv for DataService {
     }
 
     async fn count(&self, request: Request<v1::CountRequest>) -> Result<Response<v1::CountResponse>, Status> {
-        let call = &self.call_of(&request)?;
+        let call = &Call::of(&request)?;
         let request = request.get_ref();
         let range = &keys_range(request.keys.clone())?;
         let options = &request.options.clone().unwrap_or_default();
@@ -278,7 +278,7 @@ impl v1::kv_server::Kv for DataService {
     }
 
     async fn txn(&self, request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
-        let call = self.call_of(&request)?;
+        let call = Call::of(&request)?;
         Ok(Response::new(self.answer_txn(&call, request.into_inner()).await?))
     }
 
@@ -287,7 +287,7 @@ impl v1::kv_server::Kv for DataService {
     }
 
     async fn commit(&self, request: Request<v1::CommitRequest>) -> Result<Response<v1::CommitResponse>, Status> {
-        let call = self.call_of(&request)?;
+        let call = Call::of(&request)?;
         Ok(Response::new(self.answer_commit(&call, request.into_inner()).await?))
     }
 
@@ -295,7 +295,7 @@ impl v1::kv_server::Kv for DataService {
         &self,
         request: Request<v1::CommitBatchRequest>,
     ) -> Result<Response<v1::CommitBatchResponse>, Status> {
-        let call = self.call_of(&request)?;
+        let call = Call::of(&request)?;
         let requests = request.into_inner().commits;
         let entries = requests.iter().map(|request| convert::entries(&request.operations, &request.preconditions));
         limits::check_batch(entries).map_err(RpcError::from)?;

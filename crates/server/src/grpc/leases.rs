@@ -4,6 +4,7 @@ use tonic::{Request, Response, Status};
 use understudy_api::{convert, v1};
 use understudy_database::write::WriteRequest;
 use understudy_engine::{Action, Lease};
+use understudy_front::call::Call;
 use understudy_types::LeaseId;
 use understudy_types::limits::LEASE_TTL_MIN;
 
@@ -19,7 +20,7 @@ fn lease_to_wire(lease: Lease) -> v1::Lease {
 #[understudy_macros::grpc_service]
 impl v1::leases_server::Leases for DataService {
     async fn grant(&self, request: Request<v1::GrantLeaseRequest>) -> Result<Response<v1::GrantLeaseResponse>, Status> {
-        let call = self.call_of(&request)?;
+        let call = Call::of(&request)?;
         let request = request.into_inner();
         let request_id = convert::request_id(&request.request_id)?;
         let ttl = ttl(request.ttl.unwrap_or_default(), LEASE_TTL_MIN)?;
@@ -36,7 +37,7 @@ impl v1::leases_server::Leases for DataService {
         &self,
         request: Request<v1::KeepAliveRequest>,
     ) -> Result<Response<v1::KeepAliveResponse>, Status> {
-        let call = self.call_of(&request)?;
+        let call = Call::of(&request)?;
         let action = Action::KeepAlive(LeaseId::new(request.get_ref().lease));
 
         let written = call.write(&self.database, WriteRequest::new(action)).await?;
@@ -47,7 +48,7 @@ impl v1::leases_server::Leases for DataService {
         &self,
         request: Request<v1::RevokeLeaseRequest>,
     ) -> Result<Response<v1::RevokeLeaseResponse>, Status> {
-        let call = self.call_of(&request)?;
+        let call = Call::of(&request)?;
         let request_id = convert::request_id(&request.get_ref().request_id)?;
         let action = Action::Revoke(LeaseId::new(request.get_ref().lease));
 
@@ -60,7 +61,7 @@ impl v1::leases_server::Leases for DataService {
     }
 
     async fn show(&self, request: Request<v1::ShowLeaseRequest>) -> Result<Response<v1::ShowLeaseResponse>, Status> {
-        let call = self.call_of(&request)?;
+        let call = Call::of(&request)?;
         let request = request.into_inner();
         let id = LeaseId::new(request.lease);
 
@@ -70,7 +71,7 @@ impl v1::leases_server::Leases for DataService {
     }
 
     async fn list(&self, request: Request<v1::ListLeasesRequest>) -> Result<Response<v1::ListLeasesResponse>, Status> {
-        let call = self.call_of(&request)?;
+        let call = Call::of(&request)?;
         let start = LeaseId::new(request.get_ref().start);
 
         let (leases, next) = self.database.leases(call.origin(), start, call.read_deadline()).await?;

@@ -2,61 +2,43 @@
 //!
 //! A request that is meant for another node is refused first, with and without TLS; see [`understudy_net::member_channel`].
 //!
-//! The handshake has shown that a connection with TLS has a member's certificate. This layer compares its name with the
+//! The handshake has shown that a connection with TLS has a member's certificate. This port compares its name with the
 //! members. Where a request claims a node id, the service passes that to [`Speaker::check`], which comes back here.
 //!
 //! A node that lags may not know the Raft leader yet, and learns of it only from that leader. So a node listens to Raft
 //! messages and beats of strangers, but only while it has no other leader. Strangers never get WAL, seeds or backups.
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use futures::future::{Either, Ready, ready};
-use http::{Request, Response};
+use http::Request;
+use tokio::sync::watch;
 use tonic::Status;
-use tower::{Layer, Service};
+use tonic::body::Body;
+use understudy_front::admission::{Entry, Port};
+use understudy_front::methods::{Method, Peers};
 use understudy_member::node::NodeHandles;
+use understudy_member::view::NodeView;
 use understudy_net::listen::Remote;
 use understudy_net::member_channel::check_target;
 use understudy_net::speaker::{Claims, Speaker};
 use understudy_net::tls::{MemberNames, Subject};
 use understudy_raft::Control;
+use understudy_rules::access::Caller;
 use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, NodeName, WatchExt};
 
-const INTERNAL: &str = "/understudy.internal.v1.";
-/// The public services in which members pass on the requests of their clients.
-const FORWARDED: [&str; 5] = [
-    "/understudy.v1.Kv/",
-    "/understudy.v1.Pipeline/",
-    "/understudy.v1.Leases/",
-    "/understudy.v1.TwoPhase/",
-    "/understudy.v1.Revisions/",
-];
-/// The only other public call that members make on each other, for scheduled backups.
-const CREATE_BACKUP: &str = "/understudy.v1.Backup/CreateBackup";
-/// The services of these calls decide about a name that is not a member's. All other calls refuse it here.
-const OPEN_TO_STRANGERS: [&str; 10] = [
-    "Mesh/Identify",
-    "Mesh/Beats",
-    "Joining/Join",
-    "Raft/AppendEntries",
-    "Raft/Vote",
-    "Raft/PreVote",
-    "Raft/InstallSnapshot",
-    "Raft/TransferLeadership",
-    "Replication/Stream",
-    "Seeding/Seed",
-];
+use super::forward::peer::forwarded_caller;
 
-fn check_call(state: &ClusterState, certified: &MemberNames, path: &str) -> Result<(), Status> {
-    match path.strip_prefix(INTERNAL) {
-        Some(call) if OPEN_TO_STRANGERS.contains(&call) => Ok(()),
-        None if path != CREATE_BACKUP && !FORWARDED.iter().any(|service| path.starts_with(service)) => {
-            Err(Status::permission_denied("this is the peer port; send this call to the port for clients"))
-        }
-        Some(_) | None if state.members.values().any(|member| certified.contains(&member.name)) => Ok(()),
-        Some(_) | None => Err(not_a_member(certified)),
+pub(super) fn misdirected() -> Status {
+    Status::unimplemented("this is the peer port; send this call to the port for clients")
+}
+
+fn check_call(state: &ClusterState, certified: &MemberNames, peers: Peers) -> Result<(), Status> {
+    let is_member = || state.members.values().any(|member| certified.contains(&member.name));
+    match peers {
+        Peers::Nobody => Err(Status::permission_denied(misdirected().message())),
+        Peers::Forwarders | Peers::Members if !is_member() => Err(not_a_member(certified)),
+        Peers::Forwarders | Peers::Members | Peers::AnyNode => Ok(()),
     }
 }
 
@@ -93,66 +75,41 @@ impl Claims for Members {
     }
 }
 
-/// Must lie inside of [`understudy_net::listen::PlacedLayer`].
 #[derive(Clone)]
-pub struct PeersLayer(Arc<Members>);
-
-impl PeersLayer {
-    pub fn new(node: &NodeHandles) -> Self {
-        Self(Arc::new(Members {
-            control: node.control.clone(),
-            me: node.me.node_id,
-            my_name: node.config.name.clone(),
-        }))
-    }
-}
-
-impl<S> Layer<S> for PeersLayer {
-    type Service = Peers<S>;
-
-    fn layer(&self, inner: S) -> Peers<S> {
-        Peers { inner, members: Arc::clone(&self.0) }
-    }
-}
-
-#[derive(Clone)]
-pub struct Peers<S> {
-    inner: S,
+pub struct PeerPort {
     members: Arc<Members>,
+    pub view: watch::Receiver<Arc<NodeView>>,
 }
 
-impl<S> Peers<S> {
-    fn admit<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
+impl PeerPort {
+    pub fn new(node: &NodeHandles) -> Self {
+        let members = Members { control: node.control.clone(), me: node.me.node_id, my_name: node.config.name.clone() };
+        Self { members: Arc::new(members), view: node.view.subscribe() }
+    }
+
+    pub fn check_sender(&self, peers: Peers, request: &Request<Body>) -> Result<Speaker, Status> {
         check_target(request.headers(), self.members.me, &self.members.my_name)?;
 
-        let name = match request.extensions().get::<Remote>() {
-            Some(Remote { is_tls: false, .. }) => return Ok(()),
+        let name = match Remote::of(request.extensions()) {
+            Some(Remote { is_tls: false, .. }) => return Ok(Speaker::default()),
             Some(Remote { subject: Some(Subject::Member(name)), .. }) => name.clone(),
             Some(_) | None => return Err(Status::permission_denied("the peer port needs a member's certificate")),
         };
-        check_call(&self.members.control.state().get().state, &name, request.uri().path())?;
-        request.extensions_mut().insert(Speaker::certified(name, self.members.clone()));
-        Ok(())
+        check_call(&self.members.control.state().get().state, &name, peers)?;
+        Ok(Speaker::certified(name, self.members.clone()))
     }
 }
 
-impl<S, B, R> Service<Request<B>> for Peers<S>
-where
-    S: Service<Request<B>, Response = Response<R>>,
-    R: Default,
-{
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = Either<S::Future, Ready<Result<S::Response, S::Error>>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        match self.admit(&mut request) {
-            Ok(()) => Either::Left(self.inner.call(request)),
-            Err(refusal) => Either::Right(ready(Ok(refusal.into_http()))),
+impl Port for PeerPort {
+    fn enter(&self, method: &'static Method, request: &mut Request<Body>) -> Result<Entry, Status> {
+        let speaker = self.check_sender(method.peers, request)?;
+        match method.peers {
+            Peers::Nobody => Err(misdirected()),
+            Peers::Forwarders => forwarded_caller(&self.view, speaker, method, request).map(Entry::Serve),
+            Peers::Members | Peers::AnyNode => {
+                request.extensions_mut().insert(speaker);
+                Ok(Entry::Serve(Caller::Server))
+            }
         }
     }
 }
@@ -194,11 +151,12 @@ mod tests {
 
     #[test]
     fn a_call_needs_a_member_unless_it_is_listed() {
-        let passes =
-            |state: &ClusterState, certified, path: &str| check_call(state, &name(certified).into(), path).is_ok();
+        let passes = |state: &ClusterState, certified, path: &str| {
+            check_call(state, &name(certified).into(), Method::of(path).peers).is_ok()
+        };
         let internal = ["Raft/Propose", "Raft/Recall", "Examination/OwnStatus", "Future/Call"];
-        let public = [CREATE_BACKUP, "/understudy.v1.Kv/Commit"].map(str::to_owned);
-        for path in internal.map(|call| format!("{INTERNAL}{call}")).into_iter().chain(public) {
+        let public = ["/understudy.v1.Backup/CreateBackup", "/understudy.v1.Kv/Commit"].map(str::to_owned);
+        for path in internal.map(|call| format!("/understudy.internal.v1.{call}")).into_iter().chain(public) {
             assert!(passes(&state(), "a", &path), "{path}");
             assert!(!passes(&state(), "b", &path) && !passes(&state(), "x", &path), "{path}");
             assert!(!passes(&ClusterState::default(), "a", &path), "{path}");

@@ -20,10 +20,10 @@ impl DataService {
 #[understudy_macros::grpc_service]
 impl v1::revisions_server::Revisions for DataService {
     async fn raise(&self, request: Request<v1::RaiseRevisionsRequest>) -> Answer {
-        self.change_revisions(self.call_of(&request)?, RevisionChange::Raise(request.get_ref().above)).await
+        self.change_revisions(Call::of(&request)?, RevisionChange::Raise(request.get_ref().above)).await
     }
 
     async fn compact(&self, request: Request<v1::CompactRevisionsRequest>) -> Answer {
-        self.change_revisions(self.call_of(&request)?, RevisionChange::Compact(request.get_ref().revision)).await
+        self.change_revisions(Call::of(&request)?, RevisionChange::Compact(request.get_ref().revision)).await
     }
 }

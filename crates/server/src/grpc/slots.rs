@@ -9,12 +9,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
+use understudy_database::Database;
 use understudy_database::slots::{ConsumerId, NewSlot, SlotAddress, SlotMessage, SlotReport, Usage};
 use understudy_database::write::random_request_id;
-use understudy_database::{Database, READ_DEADLINE};
 use understudy_engine::{Clock, KeyChange, Lost, Receipt, Slot, SlotCommit};
-use understudy_front::caller::caller;
-use understudy_front::deadline::deadline;
+use understudy_front::call::{Call, caller};
 use understudy_rules::retention::WalStatus;
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::text::shown;
@@ -163,7 +162,7 @@ impl v1::slots_server::Slots for SlotsService {
         &self,
         request: Request<v1::CreateSlotRequest>,
     ) -> Result<Response<v1::CreateSlotResponse>, Status> {
-        let deadline = deadline(&request, self.database.commit_deadline());
+        let deadline = Call::of(&request)?.within(self.database.commit_deadline());
         let (caller, request) = (caller(&request)?, request.into_inner());
         let (name, request_id) = (slot_name(&request.name)?, convert::request_id(&request.request_id)?);
         let slot = NewSlot {
@@ -177,7 +176,7 @@ impl v1::slots_server::Slots for SlotsService {
     }
 
     async fn drop_slot(&self, request: Request<v1::DropSlotRequest>) -> Result<Response<v1::DropSlotResponse>, Status> {
-        let deadline = deadline(&request, self.database.commit_deadline());
+        let deadline = Call::of(&request)?.within(self.database.commit_deadline());
         let (caller, request) = (caller(&request)?, request.into_inner());
         let (address, consumer) = (address(&request.name, &request.system_id)?, consumer(&request.consumer)?);
         let request_id = convert::request_id(&request.request_id)?;
@@ -190,7 +189,7 @@ impl v1::slots_server::Slots for SlotsService {
         request: Request<v1::ListSlotsRequest>,
     ) -> Result<Response<v1::ListSlotsResponse>, Status> {
         let (reports, position) =
-            self.database.list_slots(&caller(&request)?, deadline(&request, READ_DEADLINE)).await?;
+            self.database.list_slots(&caller(&request)?, Call::of(&request)?.read_deadline()).await?;
         let now_us = self.clock.now_us();
         let catalog = self.database.view().engine.as_ref().map(|engine| engine.catalog().get());
         let subscriptions = catalog.iter().flat_map(|catalog| catalog.subscriptions.values());
@@ -207,7 +206,7 @@ impl v1::slots_server::Slots for SlotsService {
         &self,
         request: Request<v1::AdvanceSlotRequest>,
     ) -> Result<Response<v1::AdvanceSlotResponse>, Status> {
-        let deadline = deadline(&request, self.database.commit_deadline());
+        let deadline = Call::of(&request)?.within(self.database.commit_deadline());
         let (caller, request) = (caller(&request)?, request.into_inner());
         let (address, consumer) = (address(&request.name, &request.system_id)?, consumer(&request.consumer)?);
         let position = request.position.map(Position::from);
@@ -217,7 +216,7 @@ impl v1::slots_server::Slots for SlotsService {
     }
 
     async fn consume(&self, request: Request<v1::ConsumeRequest>) -> Result<Response<Self::ConsumeStream>, Status> {
-        let deadline = deadline(&request, READ_DEADLINE);
+        let deadline = Call::of(&request)?.read_deadline();
         let (caller, request) = (caller(&request)?, request.into_inner());
         let address = address(&request.name, &request.system_id)?;
         let consumer = consumer(&request.consumer)?.map_or_else(|| random_request_id()?.to_string().parse(), Ok)?;
@@ -241,7 +240,7 @@ impl v1::slots_server::Slots for SlotsService {
     }
 
     async fn copy_slot(&self, request: Request<v1::CopySlotRequest>) -> Result<Response<v1::CopySlotResponse>, Status> {
-        let deadline = deadline(&request, READ_DEADLINE);
+        let deadline = Call::of(&request)?.read_deadline();
         let (caller, request) = (caller(&request)?, request.into_inner());
         let address = address(&request.name, &request.system_id)?;
         let page = self.database.copy_slot(&caller, &address, request.start, deadline).await?;

@@ -6,8 +6,7 @@ use std::time::Duration;
 use tonic::{Request, Response, Status};
 use understudy_admin::subscriptions::Subscriptions;
 use understudy_api::v1;
-use understudy_front::caller::caller;
-use understudy_front::deadline::deadline;
+use understudy_front::call::{Call, caller};
 
 use super::slots::ranges_from_wire;
 
@@ -22,7 +21,8 @@ impl v1::subscriptions_server::Subscriptions for SubscriptionsService {
         &self,
         request: Request<v1::CreateSubscriptionRequest>,
     ) -> Result<Response<v1::CreateSubscriptionResponse>, Status> {
-        let (caller, deadline, mut request) = (caller(&request)?, deadline(&request, DEADLINE), request.into_inner());
+        let (caller, deadline, mut request) =
+            (caller(&request)?, Call::of(&request)?.within(DEADLINE), request.into_inner());
         let ranges = ranges_from_wire(std::mem::take(&mut request.keys))?;
         Ok(Response::new(Arc::clone(&self.0).create(&caller, request, &ranges, deadline).await?))
     }
@@ -31,7 +31,7 @@ impl v1::subscriptions_server::Subscriptions for SubscriptionsService {
         &self,
         request: Request<v1::PauseSubscriptionRequest>,
     ) -> Result<Response<v1::SubscriptionChanged>, Status> {
-        let (caller, deadline) = (caller(&request)?, deadline(&request, DEADLINE));
+        let (caller, deadline) = (caller(&request)?, Call::of(&request)?.within(DEADLINE));
         Ok(Response::new(self.0.pause(&caller, request.into_inner(), deadline).await?))
     }
 
@@ -39,7 +39,7 @@ impl v1::subscriptions_server::Subscriptions for SubscriptionsService {
         &self,
         request: Request<v1::ResumeSubscriptionRequest>,
     ) -> Result<Response<v1::SubscriptionChanged>, Status> {
-        let (caller, deadline) = (caller(&request)?, deadline(&request, DEADLINE));
+        let (caller, deadline) = (caller(&request)?, Call::of(&request)?.within(DEADLINE));
         Ok(Response::new(Arc::clone(&self.0).resume(&caller, request.into_inner(), deadline).await?))
     }
 
@@ -48,7 +48,7 @@ impl v1::subscriptions_server::Subscriptions for SubscriptionsService {
         request: Request<v1::ResyncSubscriptionRequest>,
     ) -> Result<Response<v1::ResyncSubscriptionResponse>, Status> {
         let caller = caller(&request)?;
-        let deadline = deadline(&request, DEADLINE);
+        let deadline = Call::of(&request)?.within(DEADLINE);
         Ok(Response::new(Arc::clone(&self.0).resync(&caller, request.into_inner(), deadline).await?))
     }
 
@@ -56,7 +56,7 @@ impl v1::subscriptions_server::Subscriptions for SubscriptionsService {
         &self,
         request: Request<v1::DropSubscriptionRequest>,
     ) -> Result<Response<v1::DropSubscriptionResponse>, Status> {
-        let (caller, deadline) = (caller(&request)?, deadline(&request, DEADLINE));
+        let (caller, deadline) = (caller(&request)?, Call::of(&request)?.within(DEADLINE));
         Ok(Response::new(Arc::clone(&self.0).remove(&caller, request.into_inner(), deadline).await?))
     }
 
@@ -71,7 +71,7 @@ impl v1::subscriptions_server::Subscriptions for SubscriptionsService {
         &self,
         request: Request<v1::WaitForSubscriptionRequest>,
     ) -> Result<Response<v1::WaitForSubscriptionResponse>, Status> {
-        let (caller, deadline) = (caller(&request)?, deadline(&request, DEADLINE));
+        let (caller, deadline) = (caller(&request)?, Call::of(&request)?.within(DEADLINE));
         Ok(Response::new(self.0.wait(&caller, request.into_inner(), deadline).await?))
     }
 

@@ -7,6 +7,7 @@ use tonic::{Request, Response, Status};
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_engine::{Action, PreparedTxn};
+use understudy_front::call::Call;
 use understudy_types::{GlobalId, GlobalIdError};
 
 use super::data::{DataService, LINEARIZABLE, write_request};
@@ -37,7 +38,7 @@ impl DataService {
         request: Request<v1::FinishPreparedRequest>,
         commit: bool,
     ) -> Result<Response<v1::CommitResponse>, Status> {
-        let call = self.call_of(&request)?;
+        let call = Call::of(&request)?;
         let request = request.into_inner();
         let action = Action::Finish { id: global_id(&request.global_id)?, commit };
 
@@ -50,7 +51,7 @@ impl DataService {
 #[understudy_macros::grpc_service]
 impl v1::two_phase_server::TwoPhase for DataService {
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> Result<Response<v1::TxnResponse>, Status> {
-        let call = self.call_of(&request)?;
+        let call = Call::of(&request)?;
         let request = request.into_inner();
         let action =
             Action::Prepare { id: global_id(&request.global_id)?, txn: Arc::new(txn::from_wire(request.txn)?) };
@@ -78,7 +79,7 @@ impl v1::two_phase_server::TwoPhase for DataService {
         &self,
         request: Request<v1::ListPreparedRequest>,
     ) -> Result<Response<v1::ListPreparedResponse>, Status> {
-        let call = &self.call_of(&request)?;
+        let call = &Call::of(&request)?;
 
         let here = |limit| async move {
             let prepared = self.database.prepared(&call.caller, call.within(limit)).await?;

@@ -4,7 +4,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use understudy_admin::undo::Undos;
 use understudy_api::v1;
-use understudy_front::caller::caller;
+use understudy_front::call::caller;
 
 pub struct UndoService(pub Undos);
 

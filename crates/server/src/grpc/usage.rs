@@ -6,8 +6,7 @@ use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tonic::{Request, Response, Status};
 use understudy_admin::usage::Usage;
 use understudy_api::{internal, v1};
-use understudy_front::call::Call;
-use understudy_front::caller::caller;
+use understudy_front::call::{Call, caller};
 
 pub struct UsageService(pub Arc<Usage>);
 

@@ -11,31 +11,28 @@ use futures::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
+use understudy_database::Database;
 use understudy_database::watch::{Change, Event, Previous, WatchRequest};
-use understudy_database::{Database, READ_DEADLINE};
 use understudy_engine::Item;
-use understudy_front::budget::room;
-use understudy_front::caller::caller;
-use understudy_front::deadline::deadline;
+use understudy_front::call::Call;
 use understudy_types::Position;
 use understudy_wal::Op;
 
 use super::txn::{entry_to_wire, info_to_wire, keys_range};
-pub(super) use route::WatchRoute;
+pub(super) use route::handler;
 
 pub(super) async fn watch(
     database: &Arc<Database>,
     request: Request<v1::WatchRequest>,
 ) -> Result<Response<WatchStream>, Status> {
-    let deadline = deadline(&request, READ_DEADLINE);
-    let room = room(&request);
-    let (caller, request) = (caller(&request)?, request.into_inner());
+    let call = Call::of(&request)?;
+    let request = request.into_inner();
     let request = WatchRequest {
         ranges: request.keys.into_iter().map(|keys| keys_range(Some(keys))).collect::<Result<_, _>>()?,
         after: request.after.map(Position::from),
         with_previous: request.return_previous,
     };
-    let watch = database.watch(&caller, request, deadline).await?.within(room);
+    let watch = database.watch(&call.caller, request, call.read_deadline()).await?.within(call.room);
     let batches = try_unfold(watch, |mut watch| async move { Ok(Some((watch.next().await?, watch))) });
     Ok(Response::new(WatchStream { batches: batches.boxed(), batch: Vec::new().into_iter() }))
 }

@@ -6,7 +6,7 @@ use understudy_testkit::fuzz;
 use understudy_testkit::heap::peak_of;
 
 use super::*;
-use crate::methods::Method;
+use crate::methods::{descriptor, of_json};
 
 /// What the objects and lists of one request may need, besides its strings.
 const STRUCTURE_BYTES_MAX: usize = 40 << 20;
@@ -24,7 +24,7 @@ const EXAMPLES: [(&str, &str); 6] = [
 ];
 
 fn method(path: &str) -> prost_reflect::MethodDescriptor {
-    Method::of_json(&format!("/v3/{path}")).unwrap().descriptor()
+    descriptor(of_json(&format!("/v3/{path}")).unwrap())
 }
 
 fn end_of(text: &[u8], part_bytes: usize) -> Result<usize, String> {

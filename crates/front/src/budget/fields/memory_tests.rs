@@ -9,7 +9,7 @@ use understudy_testkit::fuzz;
 use understudy_testkit::heap::peak_of;
 
 use super::*;
-use crate::budget::calls::Call;
+use crate::methods::Method;
 
 /// A vector with one item has room for four.
 const CAPACITY_FACTOR: usize = 4;
@@ -63,7 +63,7 @@ fn enclosed(numbers: &[u8], content: &[u8]) -> Vec<u8> {
 }
 
 fn scan(path: &str, message: &[u8], part_bytes: usize) -> Fields {
-    let mut fields = Fields::new(Call::of(path).shape.unwrap());
+    let mut fields = Fields::new(Method::of(path).shape.unwrap());
     let ((), peak) = peak_of(|| message.chunks(part_bytes).for_each(|part| fields.inspect(part)));
     assert!(peak <= 4 << 10, "the scan needs {peak} bytes");
     fields
@@ -110,10 +110,10 @@ fn every_repeated_field_of_a_request_is_counted() {
         for method in service.methods() {
             let path = format!("/{}/{}", service.full_name(), method.name());
             // A pipeline has small messages, and counts each of its calls like the unary one.
-            if path != PIPELINE_PATH && !is_counted(&method.input(), Call::of(&path).shape, 6) {
+            if path != PIPELINE_PATH && !is_counted(&method.input(), Method::of(&path).shape, 6) {
                 missing.push(path);
             }
         }
     }
-    assert!(missing.is_empty(), "give these calls a shape in Call::of: {missing:?}");
+    assert!(missing.is_empty(), "give these calls a shape in their rows: {missing:?}");
 }

@@ -9,7 +9,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::internal;
 use understudy_database::forward::{Hop, Primary, lost};
 use understudy_database::write::TraceParent;
-use understudy_front::caller::undetermined;
+use understudy_front::call::undetermined;
 use understudy_net::dial::describe;
 use understudy_net::member_channel::is_turned_away;
 use understudy_net::{Dialer, MemberChannel, Tuning};

@@ -5,28 +5,25 @@
 //! only from a certificate of the member that it names.
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use futures::future::{Either, Ready, ready};
 use tokio::sync::watch;
 use tonic::body::Body;
-use tonic::server::NamedService;
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
-use tower::Service;
 use understudy_api::error::RpcError;
 use understudy_api::internal::forwarded::Token;
 use understudy_api::internal::{self, ConfirmPositionRequest, ConfirmPositionResponse, Forwarded};
-use understudy_api::pipeline::PIPELINE_PATH;
+use understudy_database::Database;
 use understudy_database::reads::Includes;
-use understudy_database::{Database, READ_DEADLINE};
-use understudy_front::caller::{Admission, caller};
-use understudy_front::deadline::deadline;
+use understudy_front::call::Call;
+use understudy_front::methods::Method;
 use understudy_member::view::NodeView;
 use understudy_net::speaker::Speaker;
 use understudy_rules::access::{Caller, Credentials, Login, Name, TokenProblem};
 use understudy_types::{NodeId, TimelineId, WatchExt};
 
-use crate::grpc::PEER_WINDOWS;
+use crate::grpc::peers::misdirected;
+use crate::grpc::pipeline::CallerCheck;
 
 const OPERATION: &str = "the request";
 
@@ -71,9 +68,9 @@ pub(super) fn credentials_from_wire(wire: Forwarded) -> Option<Credentials> {
 }
 
 /// Checks that the sender is a member of this cluster.
-pub(super) fn check_member<T>(
+pub(super) fn check_member(
     view: &NodeView,
-    request: &Request<T>,
+    speaker: &Speaker,
     from: Option<internal::Forwarder>,
 ) -> Result<(), Status> {
     let internal::Forwarder { system_id, node_id, .. } = from.unwrap_or_default();
@@ -81,79 +78,48 @@ pub(super) fn check_member<T>(
     if system_id != view.cluster.system_id.get() || !view.cluster.members.contains_key(&node) {
         return Err(Status::permission_denied("the sender is not a member as far as the receiver knows"));
     }
-    Speaker::of(request)?.check(node)
+    speaker.check(node)
 }
 
 /// Also checks that this node is the primary which the sender means.
-fn check_forwarder<T>(view: &NodeView, request: &Request<T>, from: Option<internal::Forwarder>) -> Result<(), Status> {
-    check_member(view, request, from)?;
+fn check_forwarder(view: &NodeView, speaker: &Speaker, from: Option<internal::Forwarder>) -> Result<(), Status> {
+    check_member(view, speaker, from)?;
     if view.primary_of != Some(TimelineId::new(from.unwrap_or_default().timeline)) {
         return Err(view.refusal(OPERATION).into());
     }
     Ok(())
 }
 
-/// A public service on the peer port. Its caller is always a client of a member, and never the member itself.
-#[derive(Clone)]
-pub struct FromMember<S> {
-    pub inner: S,
-    pub view: watch::Receiver<Arc<NodeView>>,
+pub(super) fn forwarded(request: &mut http::Request<Body>) -> Option<Forwarded> {
+    let metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
+    let forwarded = Forwarded::from_metadata(&metadata);
+    *request.headers_mut() = metadata.into_headers();
+    forwarded
 }
 
-impl<S> FromMember<S> {
-    fn admit(&self, request: http::Request<Body>) -> Result<http::Request<Body>, Status> {
-        let (mut head, body) = request.into_parts();
-        let metadata = tonic::metadata::MetadataMap::from_headers(head.headers);
-        let request = Request::from_parts(metadata, head.extensions, ());
-        let misdirected = || Status::unimplemented("this is the peer port; send this call to the port for clients");
-        let forwarded = Forwarded::from_metadata(request.metadata()).ok_or_else(misdirected)?;
-        let forwarder = forwarded.forwarder;
-        check_forwarder(&self.view.get(), &request, forwarder)?;
-        let malformed = || RpcError::invalid_argument("the forwarded request has no address of its client");
-        let credentials = credentials_from_wire(forwarded).ok_or_else(malformed)?;
-        let (metadata, extensions, ()) = request.into_parts();
-        (head.headers, head.extensions) = (metadata.into_headers(), extensions);
-        let caller = Caller::Client(credentials);
-        if head.uri.path() == PIPELINE_PATH {
-            let request = Request::from_parts(Default::default(), head.extensions.clone(), ());
-            head.extensions.insert(self.admission(request, forwarder, caller.clone()));
-        }
-        head.extensions.insert(caller);
-        head.extensions.insert(PEER_WINDOWS);
-        Ok(http::Request::from_parts(head, body))
+/// The caller is always a client of a member, and never the member itself.
+pub fn forwarded_caller(
+    view: &watch::Receiver<Arc<NodeView>>,
+    speaker: Speaker,
+    method: &Method,
+    request: &mut http::Request<Body>,
+) -> Result<Caller, Status> {
+    let forwarded = forwarded(request).ok_or_else(misdirected)?;
+    let forwarder = forwarded.forwarder;
+    check_forwarder(&view.get(), &speaker, forwarder)?;
+    let malformed = || RpcError::invalid_argument("the forwarded request has no address of its client");
+    let caller = Caller::Client(credentials_from_wire(forwarded).ok_or_else(malformed)?);
+
+    // A pipeline must not outlast the timeline that its sender means, or the membership of its sender.
+    if method.streams_requests {
+        let view = view.clone();
+        let caller = caller.clone();
+        request.extensions_mut().insert::<CallerCheck>(Arc::new(move || {
+            let Err(status) = check_forwarder(&view.get(), &speaker, forwarder) else { return Ok(caller.clone()) };
+            Err(RpcError::from_status(&status).unwrap_or_else(|| RpcError::not_ready(OPERATION, status.message())))
+        }));
     }
-
-    /// A pipeline must not outlast the timeline that its sender means, or the membership of its sender.
-    fn admission(&self, request: Request<()>, forwarder: Option<internal::Forwarder>, caller: Caller) -> Admission {
-        let view = self.view.clone();
-        Admission::new(move || match check_forwarder(&view.get(), &request, forwarder) {
-            Ok(()) => Ok(caller.clone()),
-            Err(status) => {
-                Err(RpcError::from_status(&status).unwrap_or_else(|| RpcError::not_ready(OPERATION, status.message())))
-            }
-        })
-    }
-}
-
-impl<S: NamedService> NamedService for FromMember<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-impl<S: Service<http::Request<Body>, Response = http::Response<Body>>> Service<http::Request<Body>> for FromMember<S> {
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = Either<S::Future, Ready<Result<S::Response, S::Error>>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        match self.admit(request) {
-            Ok(request) => Either::Left(self.inner.call(request)),
-            Err(refusal) => Either::Right(ready(Ok(refusal.into_http()))),
-        }
-    }
+    Ok(caller)
 }
 
 pub struct PositionService(pub Arc<Database>);
@@ -164,10 +130,10 @@ impl internal::forwarding_server::Forwarding for PositionService {
         &self,
         request: Request<ConfirmPositionRequest>,
     ) -> Result<Response<ConfirmPositionResponse>, Status> {
-        check_forwarder(&self.0.view(), &request, request.get_ref().forwarder)?;
+        let call = Call::of(&request)?;
+        check_forwarder(&self.0.view(), &Speaker::of(&request)?, request.get_ref().forwarder)?;
         let includes = if request.get_ref().includes_events { Includes::Events } else { Includes::Commits };
-        let position =
-            self.0.confirmed_position(&caller(&request)?, includes, deadline(&request, READ_DEADLINE)).await?;
+        let position = self.0.confirmed_position(&call.caller, includes, call.read_deadline()).await?;
         Ok(Response::new(ConfirmPositionResponse { timeline: position.timeline.get(), lsn: position.lsn.get() }))
     }
 }
@@ -175,7 +141,6 @@ impl internal::forwarding_server::Forwarding for PositionService {
 #[cfg(test)]
 mod tests {
     use tonic::Code;
-    use tonic::metadata::MetadataMap;
     use understudy_net::speaker::Claims;
     use understudy_net::tls::MemberNames;
     use understudy_rules::state::{ClusterState, Member, Tags};
@@ -216,12 +181,10 @@ mod tests {
         }
         let mut request = http::Request::new(Body::empty());
         *request.headers_mut() = metadata.into_headers();
-        request.extensions_mut().insert(Caller::Server);
-        request
-            .extensions_mut()
-            .insert(Speaker::certified(certified.parse::<NodeName>().unwrap().into(), Arc::new(OnlyB)));
-        let admitted = FromMember { inner: (), view: watch::channel(Arc::new(view)).1 }.admit(request);
-        admitted.map(|request| request.extensions().get::<Caller>().unwrap().clone()).map_err(|status| status.code())
+        let speaker = Speaker::certified(certified.parse::<NodeName>().unwrap().into(), Arc::new(OnlyB));
+        let commit = Method::of("/understudy.v1.Kv/Commit");
+        forwarded_caller(&watch::channel(Arc::new(view)).1, speaker, commit, &mut request)
+            .map_err(|status| status.code())
     }
 
     #[test]

@@ -13,11 +13,8 @@ mod receiver;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, Either};
-use http::request::Parts;
 use http::{HeaderMap, Request, Response};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -25,13 +22,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
-use tower::{Layer, Service};
 use understudy_api::error::RpcError;
 use understudy_api::forwarding::{MEMBER_HEADER, NO_FORWARD_HEADER, THE_PRIMARY};
 use understudy_api::internal::Forwarder;
-use understudy_front::caller::{failing_body, undetermined};
-use understudy_front::starting::APPLICATION_CALLS;
-use understudy_member::node::NodeHandles;
+use understudy_front::admission::Entry;
+use understudy_front::call::undetermined;
+use understudy_front::methods::Method;
 use understudy_member::view::NodeView;
 use understudy_net::dial::{CONNECTION_WINDOW_BYTES, describe};
 use understudy_net::member_channel::is_turned_away;
@@ -48,16 +44,11 @@ use super::peer::credentials_to_wire;
 
 const OPERATION: &str = "a call for another member";
 /// Precedes the path on the peer port. An older server must not take the call for one that a member makes in its own name.
-const SERVICE_NAME: &str = "understudy.internal.v1.Relay";
+pub const RELAY_PREFIX: &str = "/understudy.internal.v1.Relay";
 /// The number of calls that a node relays at the same time.
 const CALLS_MAX: usize = 128;
 /// Clients that do not read can never fill the window of a connection, so they delay no other call.
 const WINDOW_BYTES: u32 = CONNECTION_WINDOW_BYTES / CALLS_MAX as u32;
-
-fn is_relayable(path: &str) -> bool {
-    let Some(call) = path.strip_prefix("/understudy.v1.") else { return false };
-    !call.starts_with("Access/") && !APPLICATION_CALLS.iter().any(|service| call.starts_with(service))
-}
 
 #[derive(Debug, PartialEq, Eq)]
 enum Route {
@@ -69,14 +60,14 @@ enum Route {
 }
 
 /// A call that can be relayed is never served by another node than the named one: it may be the order to stop.
-fn route(view: &NodeView, wanted: &str, path: &str) -> Route {
+fn route(view: &NodeView, wanted: &str, method: &Method) -> Route {
     let primary = view.primary().map(|(id, ..)| id);
     let target = match wanted {
         THE_PRIMARY => primary.filter(|_| view.forwards()).or(Some(view.me)),
         name => name.parse().ok().and_then(|name| view.cluster.member_named(&name)),
     };
 
-    match (target, is_relayable(path)) {
+    match (target, method.is_relayed) {
         (Some(id), _) if id == view.me => Route::Serve,
         (Some(_), false) if target == primary => Route::Forward,
         (_, false) => Route::Serve,
@@ -86,7 +77,7 @@ fn route(view: &NodeView, wanted: &str, path: &str) -> Route {
     }
 }
 
-struct Relay {
+pub struct Relay {
     view: watch::Receiver<Arc<NodeView>>,
     dialer: Dialer,
     /// By member and peer address.
@@ -96,8 +87,35 @@ struct Relay {
 }
 
 impl Relay {
-    async fn send(&self, view: &NodeView, to: NodeId, head: &Parts, body: Body) -> Result<Response<Body>, Status> {
-        let request = peer_request(view, head, body)?;
+    /// `stop` is that of the client port.
+    pub fn new(view: watch::Receiver<Arc<NodeView>>, dialer: Dialer, stop: CancellationToken) -> Arc<Self> {
+        let dialer = dialer.with_stream_window(WINDOW_BYTES);
+        Arc::new(Self { view, dialer, channels: Mutex::default(), calls: Arc::new(Semaphore::new(CALLS_MAX)), stop })
+    }
+
+    pub fn enter(
+        self: &Arc<Self>,
+        method: &Method,
+        caller: Caller,
+        request: &mut Request<Body>,
+    ) -> Result<Entry, Status> {
+        let Some(wanted) = request.headers().get(MEMBER_HEADER) else { return Ok(Entry::Serve(caller)) };
+
+        let view = self.view.get();
+        match route(&view, wanted.to_str().unwrap_or_default(), method) {
+            Route::Serve => {}
+            Route::Forward => drop(request.headers_mut().remove(NO_FORWARD_HEADER)),
+            Route::Refuse(why) => return Err(RpcError::not_ready(OPERATION, why).into()),
+            Route::Relay(to) => {
+                let request = peer_request(&view, &caller, std::mem::take(request))?;
+                let relay = Arc::clone(self);
+                return Ok(Entry::Relay(async move { relay.send(&view, to, request).await }.boxed()));
+            }
+        }
+        Ok(Entry::Serve(caller))
+    }
+
+    async fn send(&self, view: &NodeView, to: NodeId, request: Request<Body>) -> Result<Response<Body>, Status> {
         let busy = |_| RpcError::node_busy(OPERATION, CALLS_MAX, "such calls are open");
         let permit = Arc::clone(&self.calls).try_acquire_owned().map_err(busy)?;
 
@@ -145,91 +163,21 @@ fn why_turned_away(headers: &HeaderMap) -> Option<String> {
 }
 
 /// Adds what this node has verified about the client. A caller without a user gets no further.
-fn peer_request(view: &NodeView, head: &Parts, body: Body) -> Result<Request<Body>, RpcError> {
-    let Some(caller @ Caller::Client(credentials)) = head.extensions.get::<Caller>() else {
-        return Err(undetermined());
-    };
+fn peer_request(view: &NodeView, caller: &Caller, request: Request<Body>) -> Result<Request<Body>, RpcError> {
+    let Caller::Client(credentials) = caller else { return Err(undetermined()) };
     view.authorize(caller, OPERATION, Need::Discovery)?;
 
     let cluster = &view.cluster;
     let me =
         Forwarder { system_id: cluster.system_id.get(), node_id: view.me.get(), timeline: cluster.timeline().get() };
-    let mut metadata = MetadataMap::from_headers(head.headers.clone());
+    let (head, body) = request.into_parts();
+    let mut metadata = MetadataMap::from_headers(head.headers);
     credentials_to_wire(me, credentials).insert_into(&mut metadata);
 
-    let request = Request::post(format!("/{SERVICE_NAME}{}", head.uri.path())).version(head.version).body(body);
+    let request = Request::post(format!("{RELAY_PREFIX}{}", head.uri.path())).version(head.version).body(body);
     let mut request = request.map_err(|error| RpcError::invalid_argument(error.to_string()))?;
     *request.headers_mut() = metadata.into_headers();
     Ok(request)
-}
-
-/// Belongs inside the layer that finds the caller.
-#[derive(Clone)]
-pub struct RelayLayer(Arc<Relay>);
-
-impl RelayLayer {
-    /// `stop` is that of the client port.
-    pub fn new(node: &NodeHandles, stop: CancellationToken) -> Self {
-        Self(Arc::new(Relay {
-            view: node.view.subscribe(),
-            dialer: node.machine.dialer.clone().with_stream_window(WINDOW_BYTES),
-            channels: Mutex::default(),
-            calls: Arc::new(Semaphore::new(CALLS_MAX)),
-            stop,
-        }))
-    }
-}
-
-impl<S> Layer<S> for RelayLayer {
-    type Service = Relaying<S>;
-
-    fn layer(&self, inner: S) -> Relaying<S> {
-        Relaying { inner, relay: Arc::clone(&self.0) }
-    }
-}
-
-#[derive(Clone)]
-pub struct Relaying<S> {
-    inner: S,
-    relay: Arc<Relay>,
-}
-
-impl<S> Service<Request<Body>> for Relaying<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Future: Send> + Clone + Send + 'static,
-{
-    type Response = Response<Body>;
-    type Error = S::Error;
-    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, S::Error>>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let Some(wanted) = request.headers().get(MEMBER_HEADER) else { return Either::Left(self.inner.call(request)) };
-
-        let view = self.relay.view.get();
-        match route(&view, wanted.to_str().unwrap_or_default(), request.uri().path()) {
-            Route::Serve => {}
-            Route::Forward => drop(request.headers_mut().remove(NO_FORWARD_HEADER)),
-            Route::Refuse(why) => *request.body_mut() = failing_body(RpcError::not_ready(OPERATION, why).into()),
-            Route::Relay(to) => {
-                let relay = Arc::clone(&self.relay);
-                let unpolled = self.inner.clone();
-                let mut inner = std::mem::replace(&mut self.inner, unpolled);
-                let (head, body) = request.into_parts();
-                let answer = async move {
-                    match relay.send(&view, to, &head, body).await {
-                        Ok(response) => Ok(response),
-                        Err(status) => inner.call(Request::from_parts(head, failing_body(status))).await,
-                    }
-                };
-                return Either::Right(answer.boxed());
-            }
-        }
-        Either::Left(self.inner.call(request))
-    }
 }
 
 #[cfg(test)]
@@ -272,19 +220,19 @@ mod tests {
 
     #[test]
     fn an_order_for_another_member_is_never_served_here() {
-        assert_eq!(route(&view(true), "n2", STOP), Route::Serve);
-        assert_eq!(route(&view(true), "n3", STOP), Route::Relay(NodeId::new(3)));
-        assert_eq!(route(&view(true), THE_PRIMARY, STOP), Route::Relay(NodeId::new(1)));
-        assert!(matches!(route(&view(true), "n4", STOP), Route::Refuse(_)));
-        assert!(matches!(route(&view(false), "n3", STOP), Route::Refuse(_)));
+        assert_eq!(route(&view(true), "n2", Method::of(STOP)), Route::Serve);
+        assert_eq!(route(&view(true), "n3", Method::of(STOP)), Route::Relay(NodeId::new(3)));
+        assert_eq!(route(&view(true), THE_PRIMARY, Method::of(STOP)), Route::Relay(NodeId::new(1)));
+        assert!(matches!(route(&view(true), "n4", Method::of(STOP)), Route::Refuse(_)));
+        assert!(matches!(route(&view(false), "n3", Method::of(STOP)), Route::Refuse(_)));
     }
 
     #[test]
     fn passwords_and_the_calls_of_applications_are_not_relayed() {
-        assert_eq!(route(&view(true), "n1", COMMIT), Route::Forward);
-        assert_eq!(route(&view(true), "n3", COMMIT), Route::Serve);
-        assert!(!is_relayable("/understudy.v1.Access/Login"));
-        assert!(!is_relayable("/understudy.internal.v1.Raft/Propose"));
+        assert_eq!(route(&view(true), "n1", Method::of(COMMIT)), Route::Forward);
+        assert_eq!(route(&view(true), "n3", Method::of(COMMIT)), Route::Serve);
+        assert!(!Method::of("/understudy.v1.Access/Login").is_relayed);
+        assert!(!Method::of("/understudy.internal.v1.Raft/Propose").is_relayed);
     }
 
     #[test]

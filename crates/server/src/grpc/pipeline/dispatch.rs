@@ -18,15 +18,16 @@ use tonic::Status;
 use understudy_api::error::RpcError;
 use understudy_api::pipeline::PIPELINE_PATH;
 use understudy_api::v1::{self, pipeline_answer::Result as Answer};
-use understudy_database::activity::{CallKind, OpenCall, Session, Stage, note_read, note_write, set_stage};
+use understudy_database::activity::{OpenCall, Session, Stage, note_read, note_write, set_stage};
 use understudy_database::forward::Forwarding;
 use understudy_database::memory::{COUNTED_BYTES_MIN, Room};
 use understudy_database::reads::Consistency;
 use understudy_database::write::{Grouping, TraceParent, WriteRequest};
 use understudy_database::{Found, READ_DEADLINE};
-use understudy_front::budget::{Reserved, wait_deadline};
+use understudy_front::budget::Reserved;
 use understudy_front::call::Call;
-use understudy_front::deadline::wait_limit;
+use understudy_front::deadline::{wait_deadline, wait_limit};
+use understudy_front::methods::Method;
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, KeyUse};
 use understudy_telemetry::handle::ReadTimer;
@@ -187,9 +188,10 @@ impl Dispatcher {
     fn add<'a>(&'a self, call: &wire::Call, group: &mut Group, work: &Work<'a>) -> Result<(), RpcError> {
         let missing = || RpcError::invalid_argument("the call has no request; set get, commit or txn");
         let request = call.request.as_ref().ok_or_else(missing)?;
-        let (path, message) = request.unary();
-        let reserved = self.port.budget.reserve_call(path, message)?;
-        let ticket = |reserved| Ticket { id: call.id, path, _reserved: Some(reserved), room: Room::default() };
+        let (method, message) = request.unary();
+        let reserved = self.port.budget.reserve_call(method, message)?;
+        let ticket =
+            |reserved| Ticket { id: call.id, path: method.path, _reserved: Some(reserved), room: Room::default() };
         let headers = Headers::of(call);
         let telemetry = &self.port.service.telemetry;
         let arrived = group.arrived;
@@ -203,7 +205,7 @@ impl Dispatcher {
                 if consistency == EVENTUAL || (consistency == LINEARIZABLE && !group.forwards_reads) {
                     let kind = (consistency == LINEARIZABLE, headers.timeout);
                     let timer = telemetry.read(options.consistency());
-                    let mut open = self.open_call("Kv/Get", Stage::Read, arrived);
+                    let mut open = self.open_call(method, Stage::Read, arrived);
                     open.enter(|| note_read(&[KeyUse::Read(&request.key)]));
                     let reading =
                         Reading { ticket: ticket(reserved), key: request.key.clone(), _timer: timer, _open: open };
@@ -213,7 +215,7 @@ impl Dispatcher {
             }
             wire::Request::Commit(_) if reserved.is_complete() && !group.forwards_commits => {
                 let write = WriteRequest { trace: headers.trace, ..kv::commit(decode(message)?)? };
-                let mut open = self.open_call("Kv/Commit", Stage::Commit, arrived);
+                let mut open = self.open_call(method, Stage::Commit, arrived);
                 open.enter(|| note_write(&write.action));
                 group.commits.push(write);
                 let limit = wait_limit(headers.timeout, group.view.commit_deadline());
@@ -223,7 +225,7 @@ impl Dispatcher {
             wire::Request::Get(_) | wire::Request::Commit(_) | wire::Request::Txn(_) => {}
         }
 
-        let mut open = self.open_call(path.strip_prefix("/understudy.v1.").unwrap_or(path), Stage::Admission, arrived);
+        let mut open = self.open_call(method, Stage::Admission, arrived);
         let id = call.id;
         let request = request.detached();
         let caller = group.caller.clone();
@@ -236,14 +238,14 @@ impl Dispatcher {
         Ok(())
     }
 
-    fn open_call(&self, method: &'static str, stage: Stage, arrived: Instant) -> OpenCall {
-        let begin = |session| OpenCall::begin(session, method, CallKind::Short, stage, arrived);
+    fn open_call(&self, method: &Method, stage: Stage, arrived: Instant) -> OpenCall {
+        let begin = |session| OpenCall::begin(session, method.name, method.duration, stage, arrived);
         self.session.clone().map(begin).unwrap_or_default()
     }
 
     /// Waits for what `reserved` lacks, and runs the handler of the unary call.
     async fn single(&self, id: u64, request: wire::Request, mut reserved: Reserved, headers: Headers, caller: Caller) {
-        let (path, message) = request.unary();
+        let (method, message) = request.unary();
         let bytes = message.len();
         let deadline = wait_deadline(headers.timeout);
         let call = Call {
@@ -257,7 +259,7 @@ impl Dispatcher {
         let result: Result<Answer, Status> = async {
             if !reserved.is_complete() {
                 reserved =
-                    self.port.budget.wait_for_call(path, std::mem::take(&mut reserved), bytes, deadline)?.await?;
+                    self.port.budget.wait_for_call(method, std::mem::take(&mut reserved), bytes, deadline)?.await?;
             }
             set_stage(Stage::Run);
             let service = &self.port.service;
@@ -270,13 +272,13 @@ impl Dispatcher {
             })
         }
         .await;
-        self.outbox.answer(Ticket { id, path, _reserved: Some(reserved), room: call.room }, result);
+        self.outbox.answer(Ticket { id, path: method.path, _reserved: Some(reserved), room: call.room }, result);
     }
 }
 
 /// For a call that is refused at once.
 fn ticket(call: &wire::Call) -> Ticket {
-    let path = call.request.as_ref().map_or(PIPELINE_PATH, |request| request.unary().0);
+    let path = call.request.as_ref().map_or(PIPELINE_PATH, |request| request.unary().0.path);
     Ticket { id: call.id, path, _reserved: None, room: Room::default() }
 }
 

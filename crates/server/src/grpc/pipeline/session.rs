@@ -12,17 +12,16 @@ use futures::{FutureExt, StreamExt};
 use tokio::task::coop::unconstrained;
 use tonic::{Code, Status, Streaming};
 use understudy_api::error::{Reason, RpcError};
-use understudy_front::caller::Admission;
 use understudy_types::limits::{PIPELINE_CALLS_MAX, PIPELINE_MESSAGE_BYTES_MAX, at_most};
 
 use super::dispatch::Dispatcher;
 use super::outbox::Outbox;
-use super::wire;
+use super::{CallerCheck, wire};
 
 /// The messages that are read before their calls begin.
 const MESSAGES_AT_ONCE: usize = 16;
 
-pub(super) async fn run(dispatcher: Dispatcher, admission: Admission, messages: Streaming<wire::Message>) {
+pub(super) async fn run(dispatcher: Dispatcher, check_caller: CallerCheck, messages: Streaming<wire::Message>) {
     let (stop, outbox) = (dispatcher.port.stop.child_token(), &dispatcher.outbox);
     let mut stopped = pin!(stop.cancelled());
     let mut inbox = Inbox { messages, end: None };
@@ -36,7 +35,7 @@ pub(super) async fn run(dispatcher: Dispatcher, admission: Admission, messages: 
         }
         let calls = inbox.poll_calls(context, outbox);
         if !calls.is_empty() {
-            match refusal.take().filter(|_| is_stopping).map_or_else(|| admission.caller(), Err) {
+            match refusal.take().filter(|_| is_stopping).map_or_else(&*check_caller, Err) {
                 Ok(caller) => dispatcher.begin(calls, caller, &work),
                 Err(error) => dispatcher.refuse(calls, refusal.insert(error)),
             }

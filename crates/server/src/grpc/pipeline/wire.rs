@@ -1,7 +1,14 @@
 //! `PipelineRequest` with its requests left encoded. Each one is counted before it is decoded, and a malformed one fails
 //! alone.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
+use understudy_front::methods::Method;
+
+static GET: LazyLock<&Method> = LazyLock::new(|| Method::of("/understudy.v1.Kv/Get"));
+static COMMIT: LazyLock<&Method> = LazyLock::new(|| Method::of("/understudy.v1.Kv/Commit"));
+static TXN: LazyLock<&Method> = LazyLock::new(|| Method::of("/understudy.v1.Kv/Txn"));
 
 #[derive(prost::Message)]
 pub struct Message {
@@ -44,12 +51,12 @@ impl Request {
         }
     }
 
-    /// The path of the unary call, and its message.
-    pub fn unary(&self) -> (&'static str, &[u8]) {
+    /// The row of the unary call, and its message.
+    pub fn unary(&self) -> (&'static Method, &[u8]) {
         match self {
-            Self::Get(message) => ("/understudy.v1.Kv/Get", message),
-            Self::Commit(message) => ("/understudy.v1.Kv/Commit", message),
-            Self::Txn(message) => ("/understudy.v1.Kv/Txn", message),
+            Self::Get(message) => (*GET, message),
+            Self::Commit(message) => (*COMMIT, message),
+            Self::Txn(message) => (*TXN, message),
         }
     }
 }

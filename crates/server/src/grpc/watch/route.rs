@@ -4,80 +4,39 @@
 //! stream ends. It also asks for messages ahead of the client. Here each batch is encoded into a frame of its own,
 //! which the budget of answers counts until it is sent, and nothing else is kept.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, Either};
 use futures::{FutureExt, Stream, StreamExt};
-use http::header::CONTENT_TYPE;
-use http::{HeaderMap, Request, Response};
+use http::Request;
 use hyper::body::{Body as HttpBody, Frame};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::body::Body;
-use tonic::metadata::GRPC_CONTENT_TYPE;
-use tonic::server::NamedService;
 use tonic::{Status, Streaming};
 use tonic_prost::ProstDecoder;
-use tower::Service;
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
-use understudy_api::v1::kv_server::Kv;
-use understudy_front::frames::encode;
+use understudy_front::frames::{encode, response, trailers};
+use understudy_front::services::Handler;
 use understudy_telemetry::instruments::Instruments;
 use understudy_types::limits::WATCH_REQUEST_BYTES_MAX;
 
-pub const WATCH_PATH: &str = "/understudy.v1.Kv/Watch";
+use crate::grpc::data::DataService;
 
-/// Passes all other calls on to `others`.
-pub struct WatchRoute<K, S> {
-    pub kv: Arc<K>,
-    pub others: S,
-    pub instruments: Arc<Instruments>,
-    /// Of the port, which waits for its calls to end. A watch would never end.
-    pub stop: CancellationToken,
-}
-
-impl<K, S: Clone> Clone for WatchRoute<K, S> {
-    fn clone(&self) -> Self {
-        let Self { kv, others, instruments, stop } = self;
-        Self { kv: Arc::clone(kv), others: others.clone(), instruments: Arc::clone(instruments), stop: stop.clone() }
-    }
-}
-
-impl<K, S: NamedService> NamedService for WatchRoute<K, S> {
-    const NAME: &'static str = S::NAME;
-}
-
-impl<K, S> Service<Request<Body>> for WatchRoute<K, S>
-where
-    K: Kv<WatchStream = super::WatchStream>,
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.others.poll_ready(context)
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        if request.uri().path() != WATCH_PATH {
-            return Either::Left(self.others.call(request));
-        }
-        let (kv, instruments, stop) = (Arc::clone(&self.kv), Arc::clone(&self.instruments), self.stop.clone());
+/// `stop` is that of the port, which waits for its calls to end. A watch would never end.
+pub fn handler(data: Arc<DataService>, stop: CancellationToken) -> Handler {
+    Arc::new(move |request| {
+        let data = Arc::clone(&data);
+        let stop = stop.clone();
         let answer = async move {
-            let messages = kv.watch(decode(request).await?).await?.into_inner();
-            let mut response = Response::new(Body::new(WatchBody::new(messages, instruments, stop)));
-            response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-            Ok(response)
+            let messages = super::watch(&data.database, decode(request).await?).await?.into_inner();
+            Ok(response(Body::new(WatchBody::new(messages, Arc::clone(data.telemetry.instruments()), stop))))
         };
-        Either::Right(answer.map(|answer| Ok(answer.unwrap_or_else(Status::into_http))).boxed())
-    }
+        answer.map(|answer| Ok(answer.unwrap_or_else(Status::into_http))).boxed()
+    })
 }
 
 async fn decode(request: Request<Body>) -> Result<tonic::Request<v1::WatchRequest>, Status> {
@@ -139,8 +98,7 @@ impl<M: Stream<Item = Result<v1::WatchResponse, Status>> + Unpin> HttpBody for W
                 this.messages = None;
                 let reason = RpcError::from_status(&status).map_or(Reason::Internal, |error| error.reason);
                 this.instruments.watches_failed.with([reason.as_str()]).increment();
-                let mut trailers = HeaderMap::new();
-                status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+                trailers(&status)
             }
         }))
     }

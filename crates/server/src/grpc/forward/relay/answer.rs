@@ -5,12 +5,12 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures::FutureExt;
-use http::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::Status;
 use tonic::body::Body;
+use understudy_front::frames::trailers;
 
 /// Ends with `UNAVAILABLE` when the member is lost, or when the client port stops, which waits for its streams.
 pub(super) struct Answer {
@@ -37,9 +37,7 @@ impl HttpBody for Answer {
         };
 
         self.inner = Body::empty();
-        let mut trailers = HeaderMap::new();
-        let added = Status::unavailable(why).add_header(&mut trailers);
-        Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))))
+        Poll::Ready(Some(trailers(&Status::unavailable(why))))
     }
 
     fn is_end_stream(&self) -> bool {

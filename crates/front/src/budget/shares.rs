@@ -20,10 +20,6 @@ impl Share {
         Self { max, free: Arc::new(Semaphore::new(max)), doing }
     }
 
-    pub fn used(&self) -> usize {
-        self.max - self.free.available_permits()
-    }
-
     pub fn try_take(&self, amount: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.free).try_acquire_many_owned(u32::try_from(amount).ok()?).ok()
     }
@@ -124,6 +120,12 @@ impl Reserved {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Share {
+        pub fn used(&self) -> usize {
+            self.max - self.free.available_permits()
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn fields_use_the_overflow_only_if_the_messages_leave_no_room() {

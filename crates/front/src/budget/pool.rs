@@ -1,6 +1,6 @@
 //! The memory of requests, from their arrival until they are answered (INV-WAIT).
 //!
-//! A front reserves a slot, then the message, then the decoded fields. If the reservation is incomplete, the request waits in
+//! A request reserves a slot, then the message, then the decoded fields. If the reservation is incomplete, the request waits in
 //! the queue of its [`Kind`]. It is refused only if that queue is full or its deadline has passed.
 
 use futures::FutureExt;
@@ -59,13 +59,6 @@ impl Lane {
             queue: Share::new(queue_bytes, "bytes of requests wait for memory"),
         }
     }
-}
-
-/// What the requests of one kind use at a moment.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
-    pub requests: usize,
-    pub queued_bytes: usize,
 }
 
 /// The limits that the requests of all connections share.
@@ -136,17 +129,6 @@ impl RequestPool {
         self.large.max
     }
 
-    /// The bytes of all messages and fields, including what the first waiting request has collected so far.
-    pub fn held_bytes(&self) -> usize {
-        let lanes = [&self.commits, &self.keep_alives, &self.others];
-        self.large.used() + lanes.iter().map(|lane| lane.small.used() + lane.overflow.used()).sum::<usize>()
-    }
-
-    pub fn usage(&self, kind: Kind) -> Usage {
-        let lane = self.lane(kind);
-        Usage { requests: lane.requests.used(), queued_bytes: lane.queue.used() }
-    }
-
     fn lane(&self, kind: Kind) -> &Lane {
         match kind {
             Kind::Commit => &self.commits,
@@ -157,5 +139,25 @@ impl RequestPool {
 
     fn share_for(&self, kind: Kind, bytes: usize) -> &Share {
         if bytes <= SMALL_BYTES_MAX { &self.lane(kind).small } else { &self.large }
+    }
+}
+
+#[cfg(test)]
+pub struct Usage {
+    pub requests: usize,
+    pub queued_bytes: usize,
+}
+
+#[cfg(test)]
+impl RequestPool {
+    /// The bytes of all messages and fields, including what the first waiting request has collected so far.
+    pub fn held_bytes(&self) -> usize {
+        let lanes = [&self.commits, &self.keep_alives, &self.others];
+        self.large.used() + lanes.iter().map(|lane| lane.small.used() + lane.overflow.used()).sum::<usize>()
+    }
+
+    pub fn usage(&self, kind: Kind) -> Usage {
+        let lane = self.lane(kind);
+        Usage { requests: lane.requests.used(), queued_bytes: lane.queue.used() }
     }
 }
