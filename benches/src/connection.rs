@@ -177,9 +177,14 @@ impl Connection {
         let Range { start, end } = keys;
         let mut found = 0;
         match self {
-            Self::Understudy(channel) => {
+            Self::Understudy(channel) | Self::Floor(channel) => {
                 let scan = v1::ScanRequest { start, end, limit, options: Some(linearizable()), ..Default::default() };
-                let mut pages = kv(channel).scan(scan).await?.into_inner();
+                let answer = if let Self::Floor(_) = self {
+                    FloorClient::new(channel.clone()).scan(scan).await
+                } else {
+                    kv(channel).scan(scan).await
+                };
+                let mut pages = answer?.into_inner();
                 while let Some(page) = pages.message().await? {
                     found += page.entries.len();
                 }
@@ -198,7 +203,6 @@ impl Connection {
             Self::Postgres(sql) => {
                 found = sql.client.query(&sql.scan, &[&&start[..], &&end[..], &(limit as i64)]).await?.len();
             }
-            Self::Floor(_) => bail!("the floor stores no keys"),
         }
         ensure!(found as u64 == limit, "a scan has returned {found} keys instead of {limit}");
         Ok(())

@@ -1,7 +1,8 @@
 //! The floor: the least work with which a server of Understudy's design can answer a call.
 //!
-//! A commit is acknowledged when the primary and one of two standbys have flushed it. A read returns nothing. There is no store,
-//! no check and no failover, so the distance between Understudy and the floor is what tuning can gain at most.
+//! A commit is acknowledged when the primary and one of two standbys have flushed it. A read returns nothing, and a scan returns
+//! copies of one entry. There is no store, no check and no failover, so the distance between Understudy and the floor is
+//! what tuning can gain at most.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -20,7 +21,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tonic::{Request, Response, Status, Streaming};
-use understudy_api::v1::{CommitRequest, CommitResponse, GetRequest, GetResponse};
+use understudy_api::v1::{CommitRequest, CommitResponse, Entry, GetRequest, GetResponse, ScanRequest, ScanResponse};
 
 pub use self::proto::floor_client::FloorClient;
 use self::proto::floor_server::{Floor, FloorServer};
@@ -33,6 +34,7 @@ mod proto {
 
 const FILE_BYTES: usize = 64 << 20;
 const PAGE: [u8; 8_192] = [0; 8_192];
+const SCANNED_VALUE: [u8; 100] = [0; 100];
 /// Commits wait while a node is this far behind.
 const QUEUED_RECORDS_MAX: usize = 1_024;
 
@@ -128,6 +130,7 @@ struct Primary {
 #[tonic::async_trait]
 impl Floor for Primary {
     type ReplicateStream = BoxStream<'static, Result<Batch, Status>>;
+    type ScanStream = tokio_stream::Once<Result<ScanResponse, Status>>;
 
     async fn commit(&self, request: Request<CommitRequest>) -> Result<Response<CommitResponse>, Status> {
         let record = Bytes::from(request.get_ref().encode_to_vec());
@@ -151,6 +154,13 @@ impl Floor for Primary {
 
     async fn get(&self, _request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         Ok(Response::new(GetResponse::default()))
+    }
+
+    async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+        let ScanRequest { start, limit, .. } = request.into_inner();
+        let entry = Entry { key: start, value: Bytes::from_static(&SCANNED_VALUE), ..Entry::default() };
+        let page = ScanResponse { entries: vec![entry; limit as usize], ..ScanResponse::default() };
+        Ok(Response::new(tokio_stream::once(Ok(page))))
     }
 
     async fn replicate(&self, request: Request<Streaming<Flushed>>) -> Result<Response<Self::ReplicateStream>, Status> {

@@ -104,10 +104,8 @@ impl Row {
         match self.work {
             Work::Load(load) if load.is_pipelined => has_rust_client,
             Work::Load(load) => match load.call {
-                Call::Get | Call::Put | Call::LargePut => true,
-                Call::Scan | Call::List | Call::Job | Call::YcsbGet { .. } | Call::YcsbScan { .. } => {
-                    system.api != Api::Floor
-                }
+                Call::Get | Call::Scan | Call::Put | Call::LargePut => true,
+                Call::List | Call::Job | Call::YcsbGet { .. } | Call::YcsbScan { .. } => system.api != Api::Floor,
                 Call::WatchedPut => matches!(system.api, Api::Understudy | Api::Etcd),
                 Call::Update => system.api == Api::Etcd,
             },
