@@ -167,7 +167,10 @@ impl Reads {
             return Err(RpcError::not_ready(operation, why));
         }
         match &view.engine {
-            Some(engine) => Ok(engine.clone()),
+            Some(engine) => {
+                engine.note_reader();
+                Ok(engine.clone())
+            }
             None => Err(RpcError::not_ready(operation, &view.no_primary_reason())),
         }
     }

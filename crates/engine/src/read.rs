@@ -7,6 +7,7 @@ pub(crate) mod writer;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -70,6 +71,19 @@ pub struct PreparedTxn {
 }
 
 impl Engine {
+    /// A client reads or watches here, so a standby should apply each commit at once.
+    pub fn note_reader(&self) {
+        let was_read = &self.shared().was_read;
+        // A store for each read would move the cache line between the cores.
+        if !was_read.load(Ordering::Relaxed) {
+            was_read.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub fn take_was_read(&self) -> bool {
+        self.shared().was_read.swap(false, Ordering::Relaxed)
+    }
+
     pub fn get(&self, key: &[u8], at: Lsn) -> Result<Option<Item>, ReadError> {
         self.read(at, |draft| get(draft, key))
     }

@@ -89,6 +89,8 @@ pub(crate) struct Shared {
     pub users_allowed: AtomicBool,
     /// See [`crate::Engine::set_fenced`].
     pub fenced: AtomicBool,
+    /// See [`crate::Engine::note_reader`].
+    pub was_read: AtomicBool,
     pub stats: Mutex<TxnStats>,
     /// See [`crate::Engine::locks_released`].
     pub locks_released: watch::Sender<()>,
@@ -121,6 +123,7 @@ impl Shared {
             reader: Mutex::new(reader),
             session: RwLock::new(None),
             visible: watch::Sender::new(visible),
+            was_read: AtomicBool::new(false),
             applying_since: Mutex::new(None),
             apply_delay: watch::Sender::default(),
             delayed_time_us: watch::Sender::new(None),

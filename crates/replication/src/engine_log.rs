@@ -55,6 +55,10 @@ impl LogSink for Engine {
         Engine::advance_safe(self, lsn);
     }
 
+    fn take_was_read(&self) -> bool {
+        Engine::take_was_read(self)
+    }
+
     fn written(&self) -> watch::Receiver<Lsn> {
         self.wal().written()
     }

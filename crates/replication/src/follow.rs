@@ -56,20 +56,22 @@ impl Default for ReceiverStatus {
 /// Streams from the upstream into `log` until `cancel`. `history` is the timeline history of the cluster state, and
 /// `pace` replaces the timing in `config`.
 ///
-/// After a failure the task pauses and connects again. The failure is shown in `status`.
+/// After a failure the task pauses and connects again. `report` gets the status after each event. It is no channel, because a
+/// task that wakes itself makes Tokio wake another thread.
 pub async fn follow<L: LogSink>(
     log: Arc<L>,
     mut config: StreamConfig,
     mut pace: watch::Receiver<ReceiverTiming>,
     mut history: watch::Receiver<Arc<TimelineHistory>>,
     cancel: CancellationToken,
-    status: watch::Sender<ReceiverStatus>,
+    mut report: impl FnMut(ReceiverStatus),
 ) {
     config.receiver.timing = pace.get_and_update();
     let (upstream_address, timeline) = (config.address.clone(), config.receiver.timeline);
     let known = TimelineHistory::clone(&history.get_and_update());
     let mut link = Link::new(log, config, known);
     let mut problem_log = ProblemLog::default();
+    let mut state = StreamState::Startup;
     loop {
         let history_changed = tokio::select! {
             () = cancel.cancelled() => break,
@@ -86,10 +88,15 @@ pub async fn follow<L: LogSink>(
         }
         let new = status_of(&link);
         problem_log.update(new.problem.as_deref(), &upstream_address);
-        publish(&status, new, &upstream_address);
+        if std::mem::replace(&mut state, new.state) != new.state {
+            tracing::info!(upstream = %upstream_address, state = state.as_str(), end = %new.upstream_end, "stream state changed");
+        }
+        report(new);
     }
+
+    let last = ReceiverStatus { state: StreamState::Startup, ..status_of(&link) };
     link.finish().await;
-    status.send_modify(|status| status.state = StreamState::Startup);
+    report(last);
     tracing::info!(upstream = %upstream_address, %timeline, "stopped following the upstream");
 }
 
@@ -134,18 +141,4 @@ impl ProblemLog {
         problem.clone_into(&mut self.last_logged);
         self.warned = lasts;
     }
-}
-
-/// Publishes a changed status, and logs a change of the stream's state.
-fn publish(status: &watch::Sender<ReceiverStatus>, new: ReceiverStatus, upstream: &str) {
-    status.send_if_modified(|old| {
-        if *old == new {
-            return false;
-        }
-        if old.state != new.state {
-            tracing::info!(%upstream, state = new.state.as_str(), end = %new.upstream_end, "stream state changed");
-        }
-        *old = new;
-        true
-    });
 }

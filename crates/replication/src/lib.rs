@@ -15,6 +15,7 @@
 //! node is the primary, which upstream a standby follows, or which LSN is safe.
 
 mod activity;
+mod apply_pace;
 mod engine_log;
 pub mod error;
 pub mod fetch;

@@ -23,6 +23,7 @@ use understudy_types::{Lsn, Position, TimelineHistory, WatchReceiverExt};
 
 use crate::MESSAGE_BYTES_MAX;
 use crate::activity::{Activity, note_time};
+use crate::apply_pace::ApplyPace;
 use crate::log::{LogError, LogSink};
 use crate::message::{FromStandby, FromUpstream, Start};
 use crate::receiver::{Action, ReceiverConfig, ReceiverTiming, WalReceiver};
@@ -83,6 +84,7 @@ pub(crate) struct Link<L> {
     address: String,
     timing: ReceiverTiming,
     began: Instant,
+    apply_pace: ApplyPace,
     written: watch::Receiver<Lsn>,
     flushed: watch::Receiver<Lsn>,
     visible: watch::Receiver<Position>,
@@ -111,6 +113,7 @@ impl<L: LogSink> Link<L> {
             address,
             timing,
             began: Instant::now(),
+            apply_pace: ApplyPace::default(),
             written,
             flushed,
             visible,
@@ -160,6 +163,7 @@ impl<L: LogSink> Link<L> {
 
     /// Closes the connection, and waits for the last access to the log.
     pub(crate) async fn finish(mut self) {
+        self.pass_deferred_safe();
         self.disconnect();
         if let Some(switching) = self.switching.take()
             && let Err(error) = switching.await
@@ -179,7 +183,14 @@ impl<L: LogSink> Link<L> {
     }
 
     fn run_actions(&mut self) {
+        let mut has_appended = false;
         while let Some(action) = self.receiver.poll_action(self.now_ms()) {
+            // Only a safe LSN that comes with WAL is deferred, and never beyond the end of its stream or timeline.
+            has_appended |= matches!(action, Action::Append { .. });
+            if !matches!(action, Action::Append { .. } | Action::AdvanceSafe(_)) || !has_appended {
+                self.pass_deferred_safe();
+            }
+
             match action {
                 Action::Connect(start) => self.opening = Some(self.open(start)),
                 Action::Disconnect => self.disconnect(),
@@ -193,6 +204,7 @@ impl<L: LogSink> Link<L> {
                         self.receiver.log_failed(error.to_string(), now_ms);
                     }
                 },
+                Action::AdvanceSafe(lsn) if has_appended => self.offer_safe(lsn),
                 Action::AdvanceSafe(lsn) => self.log.advance_safe(lsn),
                 Action::SwitchTimeline(history) => {
                     let log = Arc::clone(&self.log);
@@ -200,6 +212,27 @@ impl<L: LogSink> Link<L> {
                     self.switching = Some(tokio::task::spawn_blocking(move || log.begin_timeline(&history)));
                 }
             }
+        }
+
+        // This holds with `remote_apply`, and a moment after the last WAL.
+        if self.receiver.wants_all_positions() {
+            self.pass_deferred_safe();
+        }
+    }
+
+    fn offer_safe(&mut self, safe: Lsn) {
+        let now_ms = self.now_ms();
+        if self.log.take_was_read() {
+            self.apply_pace.note_reader(now_ms);
+        }
+        if let Some(safe) = self.apply_pace.offer(safe, now_ms) {
+            self.log.advance_safe(safe);
+        }
+    }
+
+    fn pass_deferred_safe(&mut self) {
+        if let Some(safe) = self.apply_pace.take() {
+            self.log.advance_safe(safe);
         }
     }
 

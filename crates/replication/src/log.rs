@@ -42,6 +42,11 @@ pub trait LogSink: Send + Sync + 'static {
     /// Raises the safe LSN.
     fn advance_safe(&self, lsn: Lsn);
 
+    /// Whether a client has read or watched since the last call.
+    fn take_was_read(&self) -> bool {
+        false
+    }
+
     /// The end of the WAL that is written to files.
     fn written(&self) -> watch::Receiver<Lsn>;
 

@@ -142,6 +142,7 @@ impl Shared {
     async fn follow(self: &Arc<Self>, engine: &Engine, pages_bytes_max: usize) -> RpcError {
         let mut visible = engine.visible();
         loop {
+            engine.note_reader();
             let dispatched = self.lock().dispatched;
             if visible.wait_for(|visible| visible.lsn > dispatched.lsn).await.is_err() {
                 return given_up(OPERATION);

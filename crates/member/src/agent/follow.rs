@@ -58,11 +58,20 @@ impl WalSources {
 
     /// Returns when the archive should be read. If this did not help before, a lack of WAL is published instead.
     async fn stream(&self, stop: &CancellationToken, status: &watch::Sender<ReceiverStatus>, archive_helps: bool) {
-        let streaming = stop.child_token();
-        let (sender, mut seen) = watch::channel(ReceiverStatus::default());
+        let streaming = &stop.child_token();
+        let (states, mut seen) = watch::channel(StreamState::Startup);
+        let report = move |new: ReceiverStatus| {
+            states.send_if_modified(|state| std::mem::replace(state, new.state) != new.state);
+            if new.wal_gone.is_some() && archive_helps && self.repository().is_some() {
+                streaming.cancel();
+            } else {
+                status.send_replace(new);
+            }
+        };
+
         let (timing, history) = (self.timing.clone(), self.node.upstream.history_watch());
         let log = Arc::new(self.engine.clone());
-        let following = follow(log, self.stream.clone(), timing, history, streaming.clone(), sender);
+        let following = follow(log, self.stream.clone(), timing, history, streaming.clone(), report);
         let watching = async {
             let (mut is_open, mut ended_at, mut has_streamed) = (false, Instant::now(), false);
             while !streaming.is_cancelled() {
@@ -75,19 +84,14 @@ impl WalSources {
                         }
                     }
                 }
-                let new = seen.get_and_update();
-                if is_open && new.state == StreamState::Startup {
+                let state = seen.get_and_update();
+                if is_open && state == StreamState::Startup {
                     ended_at = Instant::now();
                 }
-                is_open = new.state != StreamState::Startup;
-                if new.state == StreamState::Streaming && !has_streamed {
+                is_open = state != StreamState::Startup;
+                if state == StreamState::Streaming && !has_streamed {
                     has_streamed = true;
                     self.remove_interrupted_seed().await;
-                }
-                if new.wal_gone.is_some() && archive_helps && self.repository().is_some() {
-                    streaming.cancel();
-                } else {
-                    status.send_replace(new);
                 }
             }
         };

@@ -198,7 +198,8 @@ impl Following {
         let (status, status_seen) = watch::channel(ReceiverStatus::default());
         let (history, history_seen) = watch::channel(Arc::new(history.clone()));
         let cancel = CancellationToken::new();
-        let task = tokio::spawn(follow(Arc::clone(log), config, pace, history_seen, cancel.clone(), status));
+        let report = move |new| drop(status.send_replace(new));
+        let task = tokio::spawn(follow(Arc::clone(log), config, pace, history_seen, cancel.clone(), report));
         Self { status: status_seen, history, cancel, task }
     }
 
