@@ -140,3 +140,6 @@ fn etcd_port(parts: &Parts, health: Services) -> Handler {
         stop: parts.clients.etcd.stop.clone(),
     })
 }
+
+#[cfg(test)]
+mod allocation_tests;

@@ -1,7 +1,8 @@
-//! Measures the heap memory that a function needs. Other threads and C libraries are not counted.
+//! Measures the heap memory that a function needs on its thread, and counts allocations. C libraries are not counted.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Beyond this, a measured allocation fails, which aborts the test before it exhausts the machine.
 const BYTES_MAX: usize = 1 << 30;
@@ -15,13 +16,20 @@ struct Usage {
 thread_local! {
     /// `None` outside of a measurement.
     static USAGE: Cell<Option<Usage>> = const { Cell::new(None) };
+    static IS_OBSERVER: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A test binary that calls [`peak_of`] makes this its `#[global_allocator]`.
+static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
+
+/// A test binary that uses this module makes this its `#[global_allocator]`.
 pub struct Counting;
 
 /// Returns whether the allocation is allowed.
 fn count(freed: usize, allocated: usize) -> bool {
+    if allocated > 0 && !IS_OBSERVER.get() {
+        ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
+    }
+
     let Some(usage) = USAGE.get() else { return true };
     let bytes = usage.bytes.saturating_sub(freed).saturating_add(allocated);
     USAGE.set(Some(Usage { bytes, peak: usage.peak.max(bytes) }));
@@ -56,4 +64,10 @@ pub fn peak_of<T>(work: impl FnOnce() -> T) -> (T, usize) {
     let peak = USAGE.take().unwrap_or_default().peak;
     assert!(peak > 0, "make heap::Counting the global allocator of this test binary");
     (result, peak)
+}
+
+/// The number of allocations so far. From the first call on, those of the calling thread are left out.
+pub fn allocations_of_other_threads() -> u64 {
+    IS_OBSERVER.set(true);
+    ALLOCATIONS.load(Ordering::Relaxed)
 }

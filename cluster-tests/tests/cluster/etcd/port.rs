@@ -248,6 +248,14 @@ async fn the_port_has_the_tls_and_the_users_of_the_client_port() -> Result<()> {
     let certified = stranger.with(&["--cert", &cert.to_string_lossy(), "--key", &key.to_string_lossy()]);
     certified.post("/v3/kv/put", KEY).await?;
     ensure!(certified.send("/metrics", None).await?.1.contains("etcd_mvcc"));
+    for (scraper, token, expected) in [
+        (&certified, "eyJ.e30.c2ln", (200, true)),
+        (&stranger, "eyJ.e30.c2ln", (200, false)),
+        (&stranger, "ust1.e30.c2ln", (401, false)),
+    ] {
+        let (status, text) = scraper.with(&["--oauth2-bearer", token]).send("/metrics", None).await?;
+        ensure!((status, text.contains("etcd_mvcc")) == expected, "{token}: {status} {text}");
+    }
 
     let put = pb::PutRequest { key: "b".into(), ..Default::default() };
     for (user, expected) in [

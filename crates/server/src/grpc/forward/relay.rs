@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
+use tower::Service;
 use understudy_api::error::RpcError;
 use understudy_api::forwarding::{MEMBER_HEADER, NO_FORWARD_HEADER, THE_PRIMARY};
 use understudy_api::internal::Forwarder;
