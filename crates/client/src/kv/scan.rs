@@ -157,6 +157,8 @@ pub struct ScanStream {
     repeats_first: bool,
     /// Since when nodes have failed without sending a new entry.
     failing_since: Option<Instant>,
+    /// Why `part` has failed. It outlasts a dropped call, because the failed stream would then look complete.
+    broken: Option<Status>,
     ended: bool,
 }
 
@@ -164,7 +166,8 @@ impl ScanStream {
     pub(crate) fn new(client: Client, scan: Scan, part: Part) -> Self {
         let options = ReadOptions::at(part.position).preference(scan.options.preference);
         let rest = scan.read(options);
-        let mut stream = Self { client, part, rest, repeats_first: false, failing_since: None, ended: false };
+        let mut stream =
+            Self { client, part, rest, repeats_first: false, failing_since: None, broken: None, ended: false };
         stream.note_entries();
         stream
     }
@@ -201,18 +204,22 @@ impl ScanStream {
             if self.ended {
                 return None;
             }
+            if let Some(status) = self.broken.clone() {
+                if let Err(error) = self.resume(&status).await {
+                    self.ended = true;
+                    return Some(Err(error));
+                }
+                self.broken = None;
+                continue;
+            }
+
             match receive(&mut self.part.stream).await {
                 Ok(Some(message)) => {
                     self.part.entries = message.entries.into();
                     self.note_entries();
                 }
                 Ok(None) => self.ended = true,
-                Err(status) => {
-                    if let Err(error) = self.resume(&status).await {
-                        self.ended = true;
-                        return Some(Err(error));
-                    }
-                }
+                Err(status) => self.broken = Some(status),
             }
         }
     }

@@ -487,6 +487,23 @@ async fn a_broken_scan_continues_at_the_same_position_on_other_nodes() {
 }
 
 #[tokio::test]
+async fn a_scan_stays_whole_if_a_call_is_dropped_while_it_moves() {
+    let cluster = Cluster::start(2, Some(1));
+    let client = client(cluster.addresses()).await;
+    client.commit(Commit::new().put("a", "v").put("b", "v").put("c", "v")).await.expect("a commit");
+    (0..2).for_each(|node| cluster.break_scans_after(node, 2));
+
+    let mut scan = client.scan(Scan::all()).await.expect("a scan");
+    let mut keys = Vec::new();
+    // The timeout is shorter than the pause before a move.
+    while let Ok(Some(entry)) = tokio::time::timeout(Duration::from_millis(40), scan.next()).await {
+        keys.push(entry.expect("an entry").key);
+    }
+    keys.extend(keys_of(&mut scan).await);
+    assert_eq!(keys, ["a", "b", "c"]);
+}
+
+#[tokio::test]
 async fn a_scan_ends_with_an_error_if_no_node_can_continue_it() {
     let cluster = Cluster::start(2, Some(1));
     let options = Options { deadline: Duration::from_secs(2), ..Options::default() };
