@@ -173,3 +173,20 @@ async fn doctor_fails_while_the_newest_backup_cannot_be_replaced() -> Result<()>
     eventually("the repair", async || at(&cluster, &["doctor"]).await.map(drop)).await?;
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_fails_while_the_primary_would_miss_a_fence() -> Result<()> {
+    let cluster = Cluster::start(&single_node()).await?;
+    let archive = Archive::begin(&cluster).await?;
+    eventually("a sign of life", async || newest(archive.dir(), "/fate/").map(drop)).await?;
+    let note = newest(archive.dir(), "/fate/")?;
+
+    // A link to itself cannot be listed, even by root.
+    let fate = note.parent().context("a directory")?;
+    std::fs::rename(fate, fate.with_extension("aside"))?;
+    std::os::unix::fs::symlink(fate, fate)?;
+    at(&cluster, &["config", "set", "verify_interval=1s"]).await?;
+    wait_for_health(&cluster, "the failure", |health| health.failing && health.problem.contains("fate")).await?;
+    refused_at(&cluster, &["doctor"], "").await?;
+    cluster.finish().await
+}

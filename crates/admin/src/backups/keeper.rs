@@ -142,6 +142,9 @@ impl Keeper {
             repository.check_key().await?;
         }
 
+        // The primary would miss a fence in a directory that it cannot list.
+        repository.fate().await?;
+
         let news = News::of(view);
         let listed = (repository.manifest_names().await?, repository.notes().await?);
         let is_known = |last: &Look| last.news == news && last.listed == listed && Instant::now() < last.valid_until;
