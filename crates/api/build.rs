@@ -50,6 +50,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("understudy.v1.bin"), public.encode_to_vec())?;
     // The CLI prints the messages as JSON.
     let mut builder = tonic_prost_build::configure()
+        .codec_path("crate::codec::Codec")
         .bytes(".")
         .type_attribute(".", "#[derive(serde::Serialize)]")
         .field_attribute(".understudy.v1.ActiveKeys.key", "#[serde(skip)]")

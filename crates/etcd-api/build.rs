@@ -21,6 +21,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed={}", root.join("etcd").display());
     let files = protox::compile(FILES, [&root])?;
     std::fs::write(PathBuf::from(std::env::var("OUT_DIR")?).join("etcd.bin"), files.encode_to_vec())?;
-    tonic_prost_build::configure().bytes(".").compile_fds(files)?;
+    tonic_prost_build::configure().codec_path("understudy_api::codec::Codec").bytes(".").compile_fds(files)?;
     Ok(())
 }

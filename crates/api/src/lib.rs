@@ -3,6 +3,7 @@
 //! Only the client, the CLI and the gRPC services use the generated types; the other code works with domain types.
 
 mod backup;
+pub mod codec;
 pub mod convert;
 mod diagnostics;
 pub mod error;

@@ -16,7 +16,7 @@ const ALLOWED: [(&str, &[&str]); 29] = [
     ("store", &["types", "wal"]),
     ("engine", &["types", "wal", "store", "rules"]),
     ("api", &["types"]),
-    ("etcd-api", &[]),
+    ("etcd-api", &["api"]),
     ("etcd-snapshot", &["etcd-api"]),
     ("net", &["types", "api", "testkit"]),
     ("raft", &["types", "macros", "rules", "api", "net"]),

@@ -1,0 +1,57 @@
+//! The codec of the generated clients and servers. It is tonic's, with a faster encoder.
+
+use std::marker::PhantomData;
+
+use bytes::BufMut;
+use prost::Message;
+use tonic::Status;
+use tonic::codec::{self, EncodeBuf};
+use tonic_prost::ProstDecoder;
+
+/// A larger message is not copied, because no budget counts the copy.
+const COPIED_BYTES_MAX: usize = 64 << 10;
+
+/// Encodes `T`, and decodes `U`.
+pub struct Codec<T, U>(PhantomData<(T, U)>);
+
+impl<T, U> Default for Codec<T, U> {
+    fn default() -> Self {
+        Self(PhantomData)
+    }
+}
+
+impl<T: Message + 'static, U: Message + Default + 'static> codec::Codec for Codec<T, U> {
+    type Encode = T;
+    type Decode = U;
+    type Encoder = Encoder<T>;
+    type Decoder = ProstDecoder<U>;
+
+    fn encoder(&mut self) -> Encoder<T> {
+        Encoder(PhantomData)
+    }
+
+    fn decoder(&mut self) -> ProstDecoder<U> {
+        ProstDecoder::default()
+    }
+}
+
+pub struct Encoder<T>(PhantomData<T>);
+
+impl<T: Message> codec::Encoder for Encoder<T> {
+    type Item = T;
+    type Error = Status;
+
+    /// In tonic's buffer, each byte of a tag or a number costs a call of `memcpy`. A vector and one copy are cheaper.
+    fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        let bytes = message.encoded_len();
+        buffer.reserve(bytes);
+        if bytes > COPIED_BYTES_MAX {
+            message.encode_raw(buffer);
+        } else {
+            let mut encoded = Vec::with_capacity(bytes);
+            message.encode_raw(&mut encoded);
+            buffer.put_slice(&encoded);
+        }
+        Ok(())
+    }
+}
