@@ -2,11 +2,12 @@
 //!
 //! | step | the call waits | the call is refused |
 //! |---|---|---|
-//! | 1. connection | | without required TLS; beyond `max_connections`, unless it `may_use_reserve` |
-//! | 2. start | as its [`Start`] says: for half of its timeout, and until 30 s after the start | as its [`Start`] says |
-//! | 3. [`Port`] for clients | | if it `needs_user` and proves none; if it cannot be relayed, or 128 calls are |
+//! | 1. [connection](understudy_net::listen) | | without required TLS; beyond `max_connections`, unless it `may_use_reserve` |
+//! | 2. start | as its [`Start`] says: for half of its timeout, and until 30 s after the start, unless too many wait | as its [`Start`] says |
+//! | 3. [`Port`] for clients | | if it `needs_user` and proves none; if it `is_relayed` to a member that is out of reach, or beyond 128 such calls |
 //! | 3. [`Port`] of etcd | | the same for a user; with `hasleader` and no leader; beyond the number of streams |
 //! | 3. [`Port`] for peers | | unless its sender is among its `peers` |
+//! | 3. [`Port`] for relayed calls | | unless a member sends it, forwarding is on, and the client port is open |
 //! | 4. [budget](crate::budget) | for a slot and for memory: until its deadline, or for a minute | above `bytes_max`; if the queue is full; at the deadline |
 //!
 //! The handler then gets one [`Call`]. It leaves rights and the rates of users to `database` and `admin`.
@@ -26,7 +27,7 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use understudy_api::forwarding::NO_FORWARD_HEADER;
-use understudy_database::activity::{Activity, CallKind};
+use understudy_database::activity::Activity;
 use understudy_database::forward::Forwarding;
 use understudy_net::listen::ConnectionInfo;
 use understudy_rules::access::Caller;
@@ -156,13 +157,13 @@ impl Admission {
         let timeout = timeout_of(request.headers());
         let deadline = timeout.map(|_| wait_deadline(timeout));
 
-        // 1. An endless call does not protect its connection: such calls could otherwise hold the whole reserve.
+        // 1. The connection.
         if let Some(connection) = request.extensions().get::<ConnectionInfo>() {
             let in_use = connection.admit(method.may_use_reserve)?;
-            running.connection = in_use.filter(|_| method.duration != CallKind::Endless);
+            running.connection = in_use.filter(|_| method.protects_connection());
         }
 
-        // 2. A node starts with the help of its peers, so their calls never wait.
+        // 2. The start. A node starts with the help of its peers, so their calls never wait.
         let startup = &self.shared.startup;
         let is_early = || self.via != Via::PeerPort && method.start != Start::Unaffected && !startup.is_complete();
         if is_early() {
@@ -176,7 +177,7 @@ impl Admission {
             return Err(startup.refusal());
         }
 
-        // 3.
+        // 3. The port.
         let response = match self.port.enter(method, request) {
             Ok(Entry::Serve(caller)) => self.serve(method, request, caller, deadline).await,
             Ok(Entry::ServeUntil(caller, end)) => {
@@ -200,7 +201,7 @@ impl Admission {
     ) -> Response<Body> {
         let Some(handler) = self.services.get(method) else { return Status::unimplemented("").into_http() };
 
-        // 4. The wait itself happens when the handler's decoder asks for the message. A member's own calls are not counted.
+        // 4. The budget. The wait happens when the decoder asks for the message. A member's own calls are not counted.
         let budget = method.budget.filter(|_| caller != Caller::Server).map(|of| self.shared.budgets.get(of));
         let charge = budget.map(|it| it.charge(method, request, deadline, self.via.windows(), self.port.too_large()));
         let charge = match charge.transpose() {

@@ -10,7 +10,7 @@
 //! | requests in progress | in [`Limits`], for each [`Kind`] of calls | waits |
 //! | bytes of messages up to [`SMALL_BYTES_MAX`] | the same | waits |
 //! | bytes of larger messages | [`Limits::large_bytes`] | waits |
-//! | bytes of answers that are not sent yet | [`Limits::answer_bytes`] | waits |
+//! | bytes of answers that are not sent yet | [`Limits::answer_bytes`] | a read waits; see `Answer` for the others |
 //! | bytes of waiting requests | a queue for each kind | refused |
 //! | unread bytes of the waiting requests of a connection | three quarters of its window | refused |
 //! | logins of one address; open pipelines | a number | refused |

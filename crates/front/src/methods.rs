@@ -26,7 +26,8 @@ pub struct Method {
     /// Whether a connection beyond `max_connections` serves it.
     pub may_use_reserve: bool,
     pub start: Start,
-    /// With access control, a caller who proves no user is refused before the request is read.
+    /// With access control, a caller who proves no user is refused before the request is read. Calls that need none
+    /// are limited for each address.
     pub needs_user: bool,
     /// Whether a node passes the call on to the member that its client names.
     pub is_relayed: bool,
@@ -102,6 +103,12 @@ impl Method {
         BY_PATH.get(path).copied().unwrap_or(&UNKNOWN)
     }
 
+    /// Whether a reserved connection is displaced last while this call runs. Applications, strangers and endless streams could
+    /// otherwise hold the whole reserve.
+    pub(crate) fn protects_connection(&self) -> bool {
+        self.duration == CallKind::Long && self.needs_user && self.kind != Kind::KeepAlive
+    }
+
     /// The name of the service, with its package.
     pub fn service(&self) -> &'static str {
         self.path.split('/').nth(1).unwrap_or_default()
@@ -151,6 +158,28 @@ mod tests {
             let mut neighbours = Method::all().iter().filter(|other| other.service() == row.service());
             assert!(neighbours.all(|other| other.bytes_max <= row.bytes_max), "{}", row.path);
         }
+    }
+
+    #[test]
+    fn few_public_calls_are_open_to_strangers_or_to_members() {
+        let public_with = |holds: fn(&Method) -> bool| -> Vec<&str> {
+            let is_public = |row: &&Method| !row.path.starts_with("/grpc.") && !row.path.contains(".internal.");
+            Method::all().iter().filter(is_public).filter(|row| holds(row)).map(|row| row.name).collect()
+        };
+        assert_eq!(
+            public_with(|row| !row.needs_user),
+            ["Access/Login", "Access/WhoAmI", "Cluster/MemberList", "Auth/Authenticate"]
+        );
+        assert_eq!(public_with(|row| matches!(row.peers, Peers::Members | Peers::AnyNode)), ["Backup/CreateBackup"]);
+        assert!(public_with(|row| row.budget.is_none()).is_empty());
+    }
+
+    #[test]
+    fn only_calls_that_should_be_quick_can_be_slow() {
+        let duration = |name: &str| Method::all().iter().find(|row| row.name == name).expect(name).duration;
+        assert_eq!(["Kv/Watch", "Slots/Consume", "Pipeline/Run", "Watch/Watch"].map(duration), [CallKind::Endless; 4]);
+        assert_eq!(["Kv/Scan", "KV/Put"].map(duration), [CallKind::Short; 2]);
+        assert_eq!(["Lock/Lock", "Backup/CreateBackup"].map(duration), [CallKind::Long; 2]);
     }
 
     #[test]

@@ -30,6 +30,7 @@ impl Services {
     where
         S: Service<Request<Body>, Future = Reply> + NamedService + Clone + Send + Sync + 'static,
     {
+        assert!(methods_of(S::NAME).next().is_some(), "{} has no rows in the table of calls", S::NAME);
         let handler: Handler = Arc::new(move |request| server.clone().call(request));
         for method in methods_of(S::NAME) {
             self.0[method.index] = Some(Arc::clone(&handler));

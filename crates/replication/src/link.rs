@@ -187,7 +187,7 @@ impl<L: LogSink> Link<L> {
         while let Some(action) = self.receiver.poll_action(self.now_ms()) {
             // Only a safe LSN that comes with WAL is deferred, and never beyond the end of its stream or timeline.
             has_appended |= matches!(action, Action::Append { .. });
-            if !matches!(action, Action::Append { .. } | Action::AdvanceSafe(_)) || !has_appended {
+            if !matches!(action, Action::Append { .. } | Action::AdvanceSafe(_)) {
                 self.pass_deferred_safe();
             }
 
@@ -293,10 +293,12 @@ impl<L: LogSink> Link<L> {
             Ok(Some(message)) => match FromUpstream::try_from(message) {
                 Ok(message) => {
                     note_time(&mut self.activity.message_at);
-                    if let FromUpstream::Data(data) = &message
-                        && !data.marks.is_empty()
-                    {
-                        self.log.mark(&data.marks);
+                    if let FromUpstream::Data(data) = &message {
+                        if !data.marks.is_empty() {
+                            self.log.mark(&data.marks);
+                        }
+                    } else {
+                        self.pass_deferred_safe();
                     }
                     return self.receiver.handle_message(message, now_ms);
                 }

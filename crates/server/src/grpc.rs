@@ -35,7 +35,7 @@ use tokio::task::JoinHandle;
 use tonic::body::Body;
 use understudy_front::admission::{Admission, Via};
 use understudy_front::http2::{self, client_builder, etcd_builder, peer_builder};
-use understudy_front::methods::Method;
+use understudy_front::methods::{Method, UNKNOWN};
 use understudy_front::services::{Handler, Services};
 use understudy_member::node::{Ending, Node};
 use understudy_net::Listener;
@@ -123,7 +123,10 @@ fn peer_port(parts: &Parts, member: &Node, for_clients: Services) -> Handler {
     let direct = Admission::new(Via::PeerPort, port, services::for_peers(parts, member), &parts.admission);
 
     Arc::new(move |request: Request<Body>| match request.uri().path().strip_prefix(RELAY_PREFIX) {
-        Some(path) => relayed.call(Method::of(path), request),
+        Some(path) => {
+            let method = Method::of(path);
+            relayed.call(if method.is_relayed { method } else { &UNKNOWN }, request)
+        }
         None => direct.call(Method::of(request.uri().path()), request),
     })
 }

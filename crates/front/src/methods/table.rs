@@ -34,7 +34,7 @@ pub const UNKNOWN: Method = Method {
     is_etcd_stream: false,
 };
 
-/// Raft and replication give their decoders their own limits.
+/// Raft and replication give their decoders their own limits, in place of this one.
 const MEMBER: Method = Method { bytes_max: 4 << 20, ..UNKNOWN };
 const ANY_NODE: Method = Method { peers: Peers::AnyNode, ..MEMBER };
 const PROBE: Method = Method { peers: Peers::Nobody, bytes_max: 1 << 10, ..UNKNOWN };
@@ -271,20 +271,20 @@ pub(super) const ROWS: &[(&str, Method)] = &[
     ("/v3electionpb.Election/Leader", ETCD_LOCK.read().json(&["election/leader"])),
     ("/v3electionpb.Election/Observe", ETCD_LOCK.counted_stream().endless().etcd_stream().json(&["election/observe"])),
     ("/v3electionpb.Election/Resign", ETCD_LOCK.commit().json(&["election/resign"])),
-    ("/etcdserverpb.Cluster/MemberList", ETCD_LOGIN.reserve().json(&["cluster/member/list"])),
+    ("/etcdserverpb.Cluster/MemberList", ETCD_LOGIN.json(&["cluster/member/list"])),
     ("/etcdserverpb.Cluster/MemberAdd", ETCD_ADMIN.json(&["cluster/member/add"])),
     ("/etcdserverpb.Cluster/MemberRemove", ETCD_ADMIN.json(&["cluster/member/remove"])),
     ("/etcdserverpb.Cluster/MemberUpdate", ETCD_ADMIN.json(&["cluster/member/update"])),
     ("/etcdserverpb.Cluster/MemberPromote", ETCD_ADMIN.json(&["cluster/member/promote"])),
-    ("/etcdserverpb.Maintenance/Status", ETCD_ADMIN.reserve().json(&["maintenance/status"])),
-    ("/etcdserverpb.Maintenance/Alarm", ETCD_ADMIN.reserve().json(&["maintenance/alarm"])),
+    ("/etcdserverpb.Maintenance/Status", ETCD_ADMIN.json(&["maintenance/status"])),
+    ("/etcdserverpb.Maintenance/Alarm", ETCD_ADMIN.json(&["maintenance/alarm"])),
     ("/etcdserverpb.Maintenance/Defragment", ETCD_ADMIN.json(&["maintenance/defragment"])),
     ("/etcdserverpb.Maintenance/Hash", ETCD_ADMIN.json(&["maintenance/hash"])),
     ("/etcdserverpb.Maintenance/HashKV", ETCD_ADMIN.json(&["maintenance/hashkv"])),
     ("/etcdserverpb.Maintenance/Snapshot", ETCD_ADMIN.counted_stream().etcd_stream().json(&["maintenance/snapshot"])),
-    ("/etcdserverpb.Maintenance/MoveLeader", ETCD_ADMIN.reserve().json(&["maintenance/transfer-leadership"])),
+    ("/etcdserverpb.Maintenance/MoveLeader", ETCD_ADMIN.json(&["maintenance/transfer-leadership"])),
     ("/etcdserverpb.Maintenance/Downgrade", ETCD_ADMIN.json(&["maintenance/downgrade"])),
-    ("/etcdserverpb.Auth/Authenticate", ETCD_LOGIN.reserve().json(&["auth/authenticate"])),
+    ("/etcdserverpb.Auth/Authenticate", ETCD_LOGIN.json(&["auth/authenticate"])),
     ("/etcdserverpb.Auth/AuthEnable", ETCD_ADMIN.json(&["auth/enable"])),
     ("/etcdserverpb.Auth/AuthDisable", ETCD_ADMIN.json(&["auth/disable"])),
     ("/etcdserverpb.Auth/AuthStatus", ETCD_ADMIN.json(&["auth/status"])),
