@@ -1,6 +1,7 @@
 """Reads, writes and streams, against one server."""
 
 import asyncio
+import gc
 import re
 import subprocess
 import sys
@@ -49,6 +50,12 @@ def test_each_step_has_its_result(db):
     entry = outcome.results[2]
     assert entry.value == b"3"
     assert outcome.results == [None, 3, entry, [entry], None, (True, [1])]
+
+
+def test_the_scan_of_a_transaction_tells_that_there_is_more(db):
+    db.txn(then=[step.put(key, "v") for key in "ab"])
+    outcome = db.txn(then=[step.scan(Range(), limit=limit) for limit in (1, 2)])
+    assert [entries.more for entries in outcome.results] == [True, False]
 
 
 def test_a_request_id_counts_once(db):
@@ -130,6 +137,40 @@ def test_the_next_consumer_gets_what_was_not_confirmed(db):
         db.consume("feed")
 
 
+def test_a_poll_that_times_out_loses_no_change(db):
+    async def main():
+        async with understudy.asyncio.Client() as twin, await twin.watch("k") as watch:
+            assert await watch.poll(0.01) is None
+            await twin.delete("k")
+            assert (await watch.poll(30)).changes == [(b"k", None)]
+
+    with db.watch("k") as watch:
+        for take in (next, lambda watch: watch.poll(30)):
+            assert watch.poll(0) is None
+            position = db.put("k", "v").position
+            assert take(watch).position == watch.position == position
+    assert watch.poll(600) is None
+    asyncio.run(main())
+
+
+def test_grpc_frees_the_streams_that_end_early(db):
+    def calls():
+        gc.collect()
+        return sum(type(each).__name__ == "_CallState" for each in gc.get_objects())
+
+    position = db.put("k", "v").position
+    before = calls()
+    watches = [db.watch("k", after=position) for _ in range(30)]
+    assert calls() > before + 20
+
+    for watch in watches[:10]:
+        watch.poll(0.001)
+    for watch in watches[:20]:
+        watch.close()
+    watches.clear()
+    until(lambda: calls() < before + 5)
+
+
 def test_more_watches_than_one_connection_carries(db):
     position = db.put("k", "1").position
     watches = [db.watch("k", after=position) for _ in range(260)]
@@ -170,7 +211,7 @@ def test_a_cancelled_task_loses_no_change_and_leaves_the_queue_of_a_lock(db):
                     await asyncio.wait_for(waiting, 0.2)
             await twin.put("k", "v")
             assert (await anext(watch)).changes == [(b"k", b"v")]
-            assert await twin.count(prefix("door/")) == 1
+            await asyncio.to_thread(until, lambda: db.count(prefix("door/")) == 1)
 
     asyncio.run(main())
 

@@ -138,6 +138,9 @@ def test_one_address_is_enough(understudy_cluster):
         assert staying.get("k", consistency="session", token=finding.put("k", "v").token) == b"v"
         with pytest.raises(errors.NotPrimary):
             staying.get("n", timeout=1)
+        with Client(standby, discover=False, consistency="eventual") as near, near.watch("color") as watch:
+            finding.put("color", "red")
+            assert next(watch).changes == [(b"color", b"red")]
 
         command("config", "set", "forward_to_primary=on")
         assert staying.increment("n") == 2

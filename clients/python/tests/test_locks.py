@@ -1,12 +1,14 @@
 """Leases, locks and elections, against one server."""
 
+import asyncio
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support import command, until
 
-from understudy import errors, prefix
+import understudy
+from understudy import _lease, _lock, _session, errors, prefix
 
 
 def test_a_lease_outlasts_its_ttl_until_its_block_ends(db):
@@ -31,7 +33,9 @@ def test_locks_exclude_those_of_the_rust_client_and_share_their_tokens(db):
         assert token < int(printed[1]) < lock.token
 
 
-def test_only_contenders_hold_up_a_lock(db):
+def test_only_contenders_hold_up_a_lock(db, monkeypatch):
+    monkeypatch.setattr(_lock, "GRACE_TIME", 30)
+    monkeypatch.setattr(_lease, "GRACE_TIME", 30)
     db.put("door/cafe", "of the application")
     with db.lock("door/inner"), db.lock("door", blocking_timeout=0):
         with pytest.raises(errors.LockTimeout), db.lock("door", blocking_timeout=0.2):
@@ -71,3 +75,26 @@ def test_candidates_lead_in_the_order_of_their_arrival(db):
         assert db.leader("chief") == b"A"
     assert leaders == [b"b", b"c", b"d"]
     assert db.leader("chief") is None
+
+
+@pytest.mark.parametrize("role", ["holder", "waiter", "lease"])
+def test_a_task_that_is_cancelled_at_every_await_holds_nothing(db, monkeypatch, role):
+    async def work(twin):
+        async with await twin.lease(600) if role == "lease" else twin.lock("door", ttl=600) as held:
+            if role == "lease":
+                await twin.put("door/key", "", lease=held.id)
+            entered.append(True)
+            await asyncio.Event().wait()
+
+    async def main():
+        async with understudy.asyncio.Client() as twin:
+            task = asyncio.create_task(work(twin))
+            await asyncio.to_thread(until, lambda: entered or db.count(prefix("door/")) == 2)
+            while task.cancel():
+                await asyncio.sleep(0)
+
+    monkeypatch.setattr(_session, "GRACE_TIME", 30)
+    entered = []
+    others = db.lock("door", ttl=600).acquire() if role == "waiter" else 0
+    asyncio.run(main())
+    assert db.count(prefix("door/")) == others

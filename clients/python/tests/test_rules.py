@@ -14,8 +14,8 @@ from support import ROOT
 
 import understudy
 from understudy import Client, OutcomeUnknown, Position, Range, compare, errors, prefix, step
-from understudy._transport import router
-from understudy.v1 import cluster_pb2
+from understudy._transport import router, wire
+from understudy.v1 import cluster_pb2, lease_pb2, slot_pb2
 from understudy.v1 import kv_pb2 as kv
 
 MANUAL = "".join(page.read_text() for page in ROOT.glob("docs/*/*.md"))
@@ -28,8 +28,18 @@ class FakeNode:
         self.requests = []
         self._failures = []
         self.status = cluster_pb2.StatusResponse(system_id=system_id, primary="a", answered_by="a")
+        lease = lease_pb2.GrantLeaseResponse(lease=1)
+        slot = slot_pb2.ConsumeResponse(system_id=system_id)
         services = {
             "Cluster": {"Status": grpc.unary_unary_rpc_method_handler(lambda *_: self.status.SerializeToString())},
+            "Leases": {
+                "Grant": grpc.unary_unary_rpc_method_handler(lambda *_: lease.SerializeToString()),
+                "Revoke": grpc.unary_unary_rpc_method_handler(self._acknowledge),
+            },
+            "Slots": {
+                "Consume": grpc.unary_stream_rpc_method_handler(lambda *_: iter([slot.SerializeToString()])),
+                "AdvanceSlot": grpc.unary_unary_rpc_method_handler(self._acknowledge),
+            },
             "Kv": {
                 "Txn": grpc.unary_unary_rpc_method_handler(self._txn, kv.TxnRequest.FromString),
                 "Scan": grpc.unary_stream_rpc_method_handler(self._scan, kv.ScanRequest.FromString),
@@ -55,6 +65,10 @@ class FakeNode:
             code, status = self._failures.pop(0)
             context.set_trailing_metadata([("grpc-status-details-bin", status.SerializeToString())])
             context.abort(code, "as told")
+
+    def _acknowledge(self, request, context):
+        self._receive(request, context)
+        return b""
 
     def _txn(self, request, context):
         self._receive(request, context)
@@ -187,6 +201,36 @@ def test_a_write_that_reached_no_node_is_not_unknown(node, db):
         db.put("k", "v", timeout=0.2)
 
 
+@pytest.mark.parametrize("details", ["Stream removed (Socket closed)", "failed to connect: Connection refused"])
+def test_a_server_that_is_down_is_named_in_plain_words(details):
+    failure = SimpleNamespace(
+        trailing_metadata=tuple, details=lambda: details, code=lambda: grpc.StatusCode.UNAVAILABLE
+    )
+    assert re.fullmatch("a:1: the connection .*; check that the server runs", str(wire.error_of("a:1", failure)))
+
+
+@pytest.mark.parametrize("prepare", [lambda db: db.lease(600).revoke, lambda db: db.consume("feed").confirm])
+def test_revoke_and_confirm_admit_an_unknown_outcome(node, db, prepare):
+    call = prepare(db)
+    node.fail("COMMIT_OUTCOME_UNKNOWN", why="cancelled")
+    with pytest.raises(OutcomeUnknown) as raised:
+        call()
+    assert isinstance(raised.value, errors.Unavailable)
+    assert db.resolve(pickle.loads(pickle.dumps(raised.value)))
+
+
+def test_a_lease_that_is_gone_at_the_retry_counts_as_revoked(node, db):
+    node.fail("INTERNAL")
+    node.fail("UNKNOWN_LEASE")
+    db.lease(600).revoke()
+    assert len(node.requests) == 2
+
+
+def test_a_watch_leaves_a_node_that_has_too_many(node, standby, db):
+    node.fail("TOO_MANY_WATCHERS", times=10_000)
+    assert next(db.watch("k", after=Position(1, 1))).changes == [(b"k", None)]
+
+
 def test_endpoints_of_two_clusters_are_refused(node):
     other = FakeNode(system_id="2")
     with Client([node.address, other.address]) as db, pytest.raises(errors.WrongCluster):
@@ -238,6 +282,7 @@ def test_a_broken_scan_continues_at_its_position(node, db, reverse, keys):
         (ValueError, lambda db: db.increment("k", 2**63)),
         (ValueError, lambda db: db.scan(Range(), limit=0)),
         (ValueError, lambda db: db.lock("k", ttl=0.5)),
+        (ValueError, lambda _: Position.parse("0/01000028")),
         (ValueError, lambda _: Client("no-port")),
         (errors.LimitExceeded, lambda db: db.put(bytes(16385), "v")),
         (errors.LimitExceeded, lambda db: db.put("k", bytes((4 << 20) + 1))),
@@ -249,6 +294,11 @@ def test_bad_input_raises_before_anything_is_sent(node, db, exception, call):
     with pytest.raises(exception):
         call(db)
     assert node.requests == []
+
+
+@pytest.mark.parametrize("position", [Position(0, 0), Position(12, 0xA_0000_00FF), Position(2**32 - 1, 2**64 - 1)])
+def test_a_printed_position_can_be_read_back(position):
+    assert Position.parse(f"{position}\n") == position
 
 
 def test_a_prefix_may_end_in_the_highest_byte():

@@ -8,17 +8,22 @@
 from . import asyncio as asyncio
 from . import compare, errors, step
 from ._blocking import Client, Consumer, Election, Lease, Lock, Scan, Transaction, Watch
-from ._inputs import Range, prefix
-from ._results import Change, Commit, Entry, Outcome, Position
+from ._inputs import Consistency, Durability, Range, prefix
+from ._results import Change, Commit, Entries, Entry, Outcome, Position
 from ._transport.security import Security
 from .errors import Error, OutcomeUnknown, Unavailable
+from .v1.kv_pb2 import Compare, Step
 
 __all__ = [
     "Change",
     "Client",
     "Commit",
+    "Compare",
+    "Consistency",
     "Consumer",
+    "Durability",
     "Election",
+    "Entries",
     "Entry",
     "Error",
     "Lease",
@@ -29,6 +34,7 @@ __all__ = [
     "Range",
     "Scan",
     "Security",
+    "Step",
     "Transaction",
     "Unavailable",
     "Watch",

@@ -10,7 +10,7 @@ from typing_extensions import Self
 from . import asyncio as aio
 from ._inputs import Consistency, Durability, Time
 from ._results import Commit, Entry, Position
-from ._streams import Feed
+from ._streams import Commits, Feed
 from ._transport.runtime import Threads, finish
 from ._transport.security import Security
 from .v1 import kv_pb2 as kv
@@ -33,6 +33,9 @@ def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> 
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return finish(method(self._twin, *args, **kwargs))
 
+    # `unittest.mock` follows `__wrapped__`, and would take the method for a coroutine.
+    del call.__wrapped__
+    vars(call)["__signature__"] = inspect.signature(method)
     return call
 
 
@@ -79,11 +82,15 @@ class Scan(_Feed[Entry]):
     __doc__ = aio.Scan.__doc__
 
 
-class Watch(_Feed[Commit]):
+class _Commits(_Feed[Commit]):
+    poll = _blocking(Commits.poll)
+
+
+class Watch(_Commits):
     __doc__ = aio.Watch.__doc__
 
 
-class Consumer(_Feed[Commit]):
+class Consumer(_Commits):
     __doc__ = aio.Consumer.__doc__
 
     confirm = _blocking(aio.Consumer.confirm)

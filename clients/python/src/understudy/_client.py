@@ -15,12 +15,14 @@ from ._results import Entry, Outcome, Position, entry_of, position_of
 from ._session import Session, new_request_id
 from ._streams import Consumer, Scan, Watch
 from ._transaction import Transaction, transact
+from ._transport import isolation
+from ._transport.forks import is_forked
 from ._transport.locator import Locator
-from ._transport.router import RESEND_TIME
-from ._transport.runtime import Runtime, Tasks, is_forked
+from ._transport.router import RESEND_TIME, Router
+from ._transport.runtime import Runtime, Tasks
 from ._transport.security import Account, Security, parse_endpoints
 from ._transport.wire import messages_of
-from .errors import OutcomeUnknown, UsageError
+from .errors import NotPrimary, OutcomeUnknown, UsageError
 from .v1 import cluster_pb2, slot_pb2, two_phase_pb2
 from .v1 import kv_pb2 as kv
 
@@ -50,14 +52,15 @@ class Client:
         addresses, is_https = parse_endpoints(endpoints)
         account = Account(_inputs.typed("security", security or Security.from_environment(), Security), is_https)
         runtime = self._runtime()
-        self._session = Session(
-            runtime, Locator(runtime, account, addresses, discover), timeout, durability, consistency
-        )
+        locator = Locator(runtime, account, addresses, discover)
+        is_from_shell = endpoints is None and not isolation.is_environment_replaced
+        router = Router(runtime, locator, addresses if is_from_shell else [])
+        self._session = Session(runtime, locator, router, timeout, durability, consistency)
 
     async def close(self) -> None:
         """Ends all calls and streams. Leases and locks that are still held expire."""
         if not is_forked():
-            await self._session.locator.close()
+            await self._session.runtime.shield(self._session.close())
 
     async def __aenter__(self) -> Self:
         return self
@@ -192,7 +195,7 @@ class Client:
 
     async def lease(self, ttl: Time) -> Lease:
         """Grants a lease, and keeps it alive until it is revoked. Choose a `ttl` well above the time of a failover."""
-        return await Lease._grant(self._session, ttl)
+        return await Lease._grant(self._session, ttl, self._session.deadline())
 
     def lock(self, name: Data, *, ttl: Time = 15, blocking_timeout: Time | None = None) -> Lock:
         """A contender that has not acquired the lock yet. If a holder dies, the lock is released after `ttl`."""
@@ -204,7 +207,9 @@ class Client:
 
     async def leader(self, name: Data) -> bytes | None:
         """The value of the leader of an election; None if there is no candidate."""
-        candidates, _ = await read_queue(self._session, _inputs.key(name) + b"/", keys_only=False)
+        candidates, _ = await read_queue(
+            self._session, _inputs.key(name) + b"/", self._session.deadline(), keys_only=False
+        )
         return candidates[0].value if candidates else None
 
     # Watches and slots
@@ -217,11 +222,24 @@ class Client:
         With `progress`, a commit without changes comes about once a second.
         """
         watched = [_inputs.keys(each) for each in (keys, *more)]
+        deadline = self._session.deadline()
         if after is None:
-            # A standby that lags would begin with changes that the caller has already seen.
-            first = (keys.start or b"\0") if isinstance(keys, Range) else keys
-            after = (await self.txn(when=[compare.exists(first)])).position
-        return await Watch(self._session, watched, after, progress)._open()
+            after = await self._present_position((keys.start or b"\0") if isinstance(keys, Range) else keys)
+        return await Watch(self._session, watched, after, progress)._open(deadline)
+
+    async def _present_position(self, key: Data) -> Position:
+        """Without it, a watch on a standby that lags would begin with changes that the caller has already seen."""
+        session = self._session
+        if not session.read_options().needs_primary:
+            read = session.read_options(consistency="session")
+            request = kv.CountRequest(keys=_inputs.keys(key), options=read.options)
+            return position_of((await session.read("Kv/Count", request, read)).read_position)
+
+        try:
+            return (await self.txn(when=[compare.exists(key)])).position
+        except NotPrimary as error:
+            message = f'{error}; to watch a standby, give after, or give the client consistency="eventual"'
+            raise NotPrimary(message, error.reason, error.metadata) from None
 
     async def create_slot(self, name: str, *keys: Data | Range, temporary: bool = False) -> Position:
         """Creates a logical slot, by default for all keys. It has the commits after the returned position."""

@@ -7,15 +7,16 @@ it gives the lease up first.
 import math
 import threading
 import time
+import weakref
 from contextlib import suppress
 
 from typing_extensions import Self
 
 from . import _inputs
 from ._inputs import Time
-from ._session import Session, new_request_id
-from ._transport.runtime import is_forked
-from .errors import Error, UnknownLease, UsageError
+from ._session import GRACE_TIME, Session, new_request_id, time_left
+from ._transport.forks import is_forked
+from .errors import Error, OutcomeUnknown, UnknownLease, UsageError
 from .v1 import lease_pb2
 
 RENEWALS = 3
@@ -23,6 +24,8 @@ RENEWALS = 3
 TRUSTED_SHARE = 0.99
 """Of the TTL, because clocks run at slightly different rates."""
 RETRY_PAUSE = 0.2
+ABANDON_TIME = 60.0
+"""How long a revocation is retried in the background."""
 NAP_MAX = 1.0
 """Timers stand still while the machine is suspended, so a long wait looks at the clock this often."""
 
@@ -45,18 +48,19 @@ class Lease:
         self._ended = session.runtime.event()
 
     @classmethod
-    async def _grant(cls, session: Session, ttl: Time) -> Self:
+    async def _grant(cls, session: Session, ttl: Time, deadline: float, owner: object = None) -> Self:
+        """The lease is revoked if its `owner` is garbage collected."""
         ttl = _inputs.seconds("ttl", ttl, least=1)
         request = lease_pb2.GrantLeaseRequest(request_id=new_request_id(), ttl=_inputs.duration("ttl", ttl))
         sent_at = _now()
         # The outcome of a failed grant does not matter, because a lease that nobody knows expires.
-        granted = await session.router.call("Leases/Grant", request, session.timeout())
+        granted = await session.router.call("Leases/Grant", request, time_left(deadline))
         if _now() > sent_at + ttl / RENEWALS:
             # It is not known which attempt of a slow grant started the lease.
-            sent_at = await _renew(session, granted.lease, session.timeout())
+            sent_at = await _renew(session, granted.lease, time_left(deadline))
 
         lease = cls(session, granted.lease, ttl, sent_at)
-        session.runtime.spawn(lease._keep_alive())
+        session.runtime.spawn(lease._keep_alive(weakref.ref(owner or lease)))
         return lease
 
     def remaining(self) -> float:
@@ -70,29 +74,60 @@ class Lease:
             return max(0.0, self._renewed_at + self._ttl * TRUSTED_SHARE - _now())
 
     async def revoke(self) -> None:
-        """Returns when the keys are deleted. After an error the lease expires, because it is no longer kept alive."""
-        await self._revoke(self._session.timeout())
+        """Returns when the keys are deleted. After an error or a cancellation, it continues in the background."""
+        await self._revoke(self._session.deadline())
 
-    async def _revoke(self, timeout: float) -> None:
+    async def _revoke(self, deadline: float) -> None:
         self._session.runtime.check()
-        self._give_up()
-        request = lease_pb2.RevokeLeaseRequest(request_id=new_request_id(), lease=self.id)
-        with suppress(UnknownLease):
-            self._session.outcome(await self._session.router.call("Leases/Revoke", request, timeout))
+        try:
+            self._give_up()
+            await self._send_revocation(time_left(deadline))
+        except BaseException:
+            self._abandon()
+            raise
 
-    async def _end(self) -> None:
+    async def _send_revocation(self, timeout: float) -> None:
+        request = lease_pb2.RevokeLeaseRequest(request_id=new_request_id(), lease=self.id)
+        try:
+            self._session.outcome(await self._session.router.write("Leases/Revoke", request, timeout))
+        except (UnknownLease, OutcomeUnknown) as error:
+            if error.reason != "UNKNOWN_LEASE":
+                raise
+
+    async def _end(self, deadline: float) -> None:
         """Revokes the lease if that is possible before it expires anyway."""
         with suppress(Error):
-            await self._revoke(min(self._ttl, self._session.timeout()))
+            await self._revoke(min(deadline, time.monotonic() + self._ttl))
+
+    def _abandon(self) -> None:
+        """Revokes the lease in the background."""
+        abandoned = self._session.abandoned_leases
+
+        async def revoke() -> None:
+            try:
+                with suppress(Error):
+                    await self._send_revocation(min(self._ttl, ABANDON_TIME))
+            finally:
+                abandoned.discard(self.id)
+
+        self._give_up()
+        if self.id not in abandoned:
+            abandoned.add(self.id)
+            if not self._session.runtime.spawn(revoke()):
+                abandoned.discard(self.id)
 
     def _give_up(self) -> None:
         with self._mutex:
             self._renewed_at = -math.inf
         self._ended.set()
 
-    async def _keep_alive(self) -> None:
+    async def _keep_alive(self, owner: weakref.ref[object]) -> None:
         runtime = self._session.runtime
         while remaining := self.remaining():
+            if owner() is None:
+                self._abandon()
+                return
+
             try:
                 self._session.locator.check()
                 due_in = self._renewed_at + self._ttl / RENEWALS - _now()
@@ -113,8 +148,13 @@ class Lease:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self._end()
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        await self._end(exit_deadline(self._session, kind is not None))
+
+
+def exit_deadline(session: Session, has_failed: bool) -> float:
+    """An exception, which may be an interrupt or a cancellation, does not wait long for a release."""
+    return session.deadline(time.monotonic() + GRACE_TIME if has_failed else math.inf)
 
 
 async def _renew(session: Session, lease_id: int, timeout: float) -> float:

@@ -11,9 +11,9 @@ from typing_extensions import Self
 
 from . import _inputs, compare, step
 from ._inputs import Data, Time
-from ._lease import Lease
+from ._lease import Lease, exit_deadline
 from ._results import Entry, Position
-from ._session import Session
+from ._session import GRACE_TIME, Session, time_left
 from ._streams import Scan, Watch
 from .errors import (
     LockLost,
@@ -53,7 +53,8 @@ class Lock:
         self._ttl = _inputs.seconds("ttl", ttl, least=1)
         self._blocking_timeout = blocking_timeout
         self._value = _inputs.value(value)
-        self._in_use = threading.Lock()
+        self._mutex = threading.Lock()
+        self._claim: object = None
         self._holding: _Holding | None = None
 
     @property
@@ -73,81 +74,104 @@ class Lock:
         return self._held().lease
 
     async def acquire(self, blocking: bool = True, blocking_timeout: Time | None = None) -> bool:
-        """Returns False if others are still ahead after `blocking_timeout`, or at once without `blocking`."""
+        """Returns False if others are still ahead after `blocking_timeout`, or at once without `blocking`.
+
+        If the cluster does not answer, the call ends at most 3 seconds later, with False or `Unavailable`.
+        """
+        return await self._acquire(blocking, blocking_timeout, owner=None)
+
+    async def _acquire(self, blocking: bool, blocking_timeout: Time | None, owner: object) -> bool:
         limit = self._blocking_timeout if blocking_timeout is None else blocking_timeout
         wait = math.inf if limit is None else _inputs.seconds("blocking_timeout", limit, least=0)
         until = time.monotonic() + (wait if blocking else 0)
-        if not self._in_use.acquire(blocking=False):
-            raise UsageError("this lock object is in use; call lock() in each thread or task")
+        deadline = until + GRACE_TIME
+        session = self._session
 
+        claim = object()
         try:
+            with self._mutex:
+                self._claim = self._claim or claim
+            if self._claim is not claim:
+                raise UsageError("this lock object is in use; call lock() in each thread or task")
+
             # A contender that loses its lease while it waits joins the queue again.
             while True:
-                lease = await Lease._grant(self._session, self._ttl)
+                lease = await Lease._grant(session, self._ttl, session.deadline(deadline), owner)
                 try:
-                    self._holding = await self._contend(lease, until)
+                    self._holding = await self._contend(lease, until, deadline)
                 finally:
                     if self._holding is None:
-                        await lease._end()
+                        await lease._end(min(deadline, exit_deadline(session, has_failed=True)))
                 if self._holding or time.monotonic() >= until:
                     return self._holding is not None
         finally:
-            if self._holding is None:
-                self._in_use.release()
+            if self._holding is None and self._claim is claim:
+                self._claim = None
 
     async def owned(self) -> bool:
         """Asks the cluster whether this contender still has the lock. Without an answer, its lease decides."""
+        return await self._is_owned(self._session.deadline())
+
+    async def _is_owned(self, deadline: float) -> bool:
         held = self._holding
         if held is None or not held.lease.remaining():
             return False
 
         with suppress(Unavailable):
-            if not await self._has_key(held):
+            if not await self._has_key(held, deadline):
                 held.lease._give_up()
         return held.lease.remaining() > 0
 
     async def release(self) -> None:
         """Raises `LockLost` if somebody else may have had the lock meanwhile."""
+        await self._release(has_failed=False)
+
+    async def _release(self, has_failed: bool) -> None:
         held = self._held()
+        deadline = self._session.deadline()
+        was_lost = False
         try:
-            was_lost = not await self.owned()
+            was_lost = not has_failed and not await self._is_owned(deadline)
+        except BaseException:
+            has_failed = True
+            raise
         finally:
             self._holding = None
-            self._in_use.release()
-            await held.lease._end()
+            self._claim = None
+            await held.lease._end(min(deadline, exit_deadline(self._session, has_failed)))
+
         if was_lost:
             raise LockLost(
                 f"the lock {self._prefix[:-1]!r} may have been lost while it was held; check the work under it"
             )
 
     async def __aenter__(self) -> Self:
-        if not await self.acquire():
+        # An interrupt at the edge of a block skips its exit. Then the lease ends with this object.
+        if not await self._acquire(True, None, owner=self):
             raise LockTimeout(f"somebody else has the lock {self._prefix[:-1]!r}; try again later")
         return self
 
     async def __aexit__(self, kind: object, *_: object) -> None:
-        try:
-            await self.release()
-        except LockLost:
-            if kind is None:
-                raise
+        await self._release(has_failed=kind is not None)
 
     def _held(self) -> _Holding:
         if self._holding is None:
             raise UsageError("the lock is not held; acquire it first")
         return self._holding
 
-    async def _has_key(self, held: _Holding) -> bool:
+    async def _has_key(self, held: _Holding, deadline: float) -> bool:
         request = kv.GetRequest(key=held.key)
-        timeout = min(held.lease.remaining(), self._session.timeout())
+        timeout = min(held.lease.remaining(), time_left(deadline))
         response: kv.GetResponse = await self._session.router.call("Kv/Get", request, timeout)
         return response.info.created_lsn == held.created_lsn
 
-    async def _contend(self, lease: Lease, until: float) -> _Holding | None:
+    async def _contend(self, lease: Lease, until: float, deadline: float) -> _Holding | None:
         """Joins the queue once. None if the place was lost, or if the time is over."""
         key = self._prefix + b"%016x" % lease.id
+        join = kv.Txn(then=[step.put(key, self._value, lease=lease.id)])
+        session = self._session
         try:
-            joined = await self._session.txn(kv.Txn(then=[step.put(key, self._value, lease=lease.id)]), durability="on")
+            joined = await session.txn(join, durability="on", timeout=time_left(session.deadline(deadline)))
         except (OutcomeUnknown, UnknownLease) as error:
             # The end of the lease deletes the key, if it was written.
             if time.monotonic() < until:
@@ -155,7 +179,7 @@ class Lock:
             raise Unavailable("could not join the queue of the lock; try again") from error
 
         while True:
-            contenders, position = await read_queue(self._session, self._prefix, keys_only=True)
+            contenders, position = await read_queue(session, self._prefix, session.deadline(deadline), keys_only=True)
             keys = [contender.key for contender in contenders]
             if key not in keys or not lease.remaining():
                 return None
@@ -167,9 +191,9 @@ class Lock:
 
             watched = [kv.Keys(key=keys[keys.index(key) - 1]), kv.Keys(key=key)]
             with suppress(PositionTooOld, PositionAbandoned):
-                async with Watch(self._session, watched, position) as watch:
+                async with Watch(session, watched, position) as watch:
                     while lease.remaining() and time.monotonic() < until:
-                        if await watch._has_changed(until):
+                        if await watch._has_changed(until, deadline):
                             break
 
 
@@ -185,11 +209,13 @@ class Election(Lock):
             raise LockLost("not written: this candidate is no longer the leader; campaign again")
 
 
-async def read_queue(session: Session, prefix: bytes, *, keys_only: bool) -> tuple[list[Entry], Position]:
+async def read_queue(
+    session: Session, prefix: bytes, deadline: float, *, keys_only: bool
+) -> tuple[list[Entry], Position]:
     """The contenders in the order of their arrival, and the position at which they were read."""
-    read = session.read_options(consistency="linearizable")
+    read = session.read_options(consistency="linearizable", timeout=time_left(deadline))
     scan = await Scan._begin(session, _inputs.prefix(prefix), read, keys_only=keys_only)
-    contenders = [entry async for entry in scan if _is_contender(entry.key[len(prefix) :], entry.lease)]
+    contenders = [entry for entry in await scan._rest(deadline) if _is_contender(entry.key[len(prefix) :], entry.lease)]
     return sorted(contenders, key=lambda entry: entry.created_lsn), scan.position
 
 

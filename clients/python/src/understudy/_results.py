@@ -1,9 +1,10 @@
 """What calls return."""
 
+import re
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from .errors import ResultsExpired
+from .errors import InvalidArgument, ResultsExpired
 from .v1 import kv_pb2 as kv
 
 
@@ -15,6 +16,14 @@ class Position(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.lsn >> 32:X}/{self.lsn & 0xFFFFFFFF:08X}@{self.timeline}"
+
+    @classmethod
+    def parse(cls, text: str) -> "Position":
+        """Reads a position as `str` and the command line print it."""
+        found = re.fullmatch(r"\s*([0-9a-fA-F]{1,8})/([0-9a-fA-F]{1,8})@([0-9]{1,10})\s*", text)
+        if not found:
+            raise InvalidArgument(f"{text!r} is not a position; give LSN@TIMELINE, for example 0/01000028@1")
+        return cls(int(found[3]), int(found[1], 16) << 32 | int(found[2], 16))
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +37,13 @@ class Entry:
     lease: int | None
     ttl: float | None
     """The seconds until the key expires."""
+
+
+class Entries(list[Entry]):
+    """The result of `step.scan`."""
+
+    more: bool = False
+    """Whether the range has further keys."""
 
 
 class Change(NamedTuple):
@@ -106,7 +122,9 @@ def _result_of(result: kv.StepResult) -> Any:
         case "get" if result.get.HasField("entry"):
             return entry_of(result.get.entry.key, result.get.entry)
         case "range":
-            return [entry_of(entry.key, entry) for entry in result.range.entries]
+            entries = Entries(entry_of(entry.key, entry) for entry in result.range.entries)
+            entries.more = result.range.more
+            return entries
         case "delete":
             return result.delete.deleted
         case "delete_range":

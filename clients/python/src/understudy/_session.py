@@ -1,5 +1,6 @@
 """Applies the options of a call and the defaults of its client, and remembers what the client has seen."""
 
+import math
 import os
 import threading
 import time
@@ -13,8 +14,12 @@ from ._results import Outcome, Position, outcome_of, position_of
 from ._transport.locator import Locator
 from ._transport.router import Router
 from ._transport.runtime import Runtime
-from .errors import InvalidArgument, OutcomeUnknown, PositionAbandoned, WrongCluster
+from .errors import InvalidArgument, OutcomeUnknown, PositionAbandoned, Unavailable, WrongCluster
 from .v1 import kv_pb2 as kv
+
+GRACE_TIME = 3.0
+"""How long a lock's requests may continue after its wait is over, and how long `close` waits for releases."""
+CLOSE_POLL = 0.005
 
 _DURABILITIES = {
     "off": kv.DURABILITY_OFF,
@@ -35,6 +40,14 @@ def new_request_id() -> bytes:
     return (time.time_ns() // 1_000_000).to_bytes(6, "big") + os.urandom(10)
 
 
+def time_left(deadline: float) -> float:
+    """The timeout for the next request of a call that has several."""
+    left = deadline - time.monotonic()
+    if left < 0.001:
+        raise Unavailable("the call did not finish within its timeout; try again, or allow more time")
+    return left
+
+
 class Read(NamedTuple):
     options: kv.ReadOptions | None
     """None for a plain linearizable read."""
@@ -44,13 +57,21 @@ class Read(NamedTuple):
 
 class Session:
     def __init__(
-        self, runtime: Runtime, locator: Locator, timeout: Time, durability: Durability | None, consistency: Consistency
+        self,
+        runtime: Runtime,
+        locator: Locator,
+        router: Router,
+        timeout: Time,
+        durability: Durability | None,
+        consistency: Consistency,
     ) -> None:
         _inputs.choice("durability", durability or "on", _DURABILITIES)
         _inputs.choice("consistency", consistency, _CONSISTENCIES)
         self.runtime = runtime
         self.locator = locator
-        self.router = Router(runtime, locator)
+        self.router = router
+        self.abandoned_leases: set[int] = set()
+        """Those that are being revoked in the background."""
         self._timeout = _inputs.seconds("timeout", timeout)
         self._durability = durability
         self._consistency = consistency
@@ -61,6 +82,18 @@ class Session:
 
     def timeout(self, given: Time | None = None) -> float:
         return self._timeout if given is None else _inputs.seconds("timeout", given)
+
+    def deadline(self, latest: float = math.inf) -> float:
+        return min(latest, time.monotonic() + self._timeout)
+
+    async def close(self) -> None:
+        deadline = self.deadline(time.monotonic() + GRACE_TIME)
+        try:
+            while self.abandoned_leases and time.monotonic() < deadline:
+                await self.runtime.sleep(CLOSE_POLL)
+        finally:
+            self.abandoned_leases.clear()
+            await self.locator.close()
 
     def read_options(
         self,

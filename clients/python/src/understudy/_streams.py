@@ -1,6 +1,7 @@
 """Scans, watches and the consumers of slots: streams that continue at another node where they broke."""
 
 import math
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
@@ -9,11 +10,11 @@ from typing import Any, Generic, TypeVar
 from typing_extensions import Self
 
 from . import _inputs
-from ._inputs import Range
+from ._inputs import Range, Time
 from ._results import Commit, Entry, Position, commit_of, entry_of, position_of
-from ._session import Read, Session
+from ._session import Read, Session, time_left
+from ._transport.forks import is_forked
 from ._transport.router import Stream
-from ._transport.runtime import is_forked
 from .errors import InvalidArgument, PositionAbandoned, Refused, Unauthenticated, Unavailable, WrongCluster
 from .v1 import kv_pb2 as kv
 from .v1 import slot_pb2
@@ -45,51 +46,58 @@ class Feed(ABC, Generic[T]):
 
     @abstractmethod
     def _take(self, message: Any) -> None:
-        """Queues the items of a message, and changes the request so that a new stream continues after them."""
+        """Queues the items of a message, and changes the request so that a new stream continues after them.
 
-    async def _open(self) -> Self:
-        deadline = time.monotonic() + self._timeout
-        self._stream, first = await self._session.router.open(
-            self._method, self._request, deadline, self._needs_primary
-        )
-        self._take(first)
+        Python raises an interrupt only at a call or a loop, so none may come between these two steps.
+        """
+
+    async def _open(self, deadline: float = math.inf) -> Self:
+        deadline = min(deadline, time.monotonic() + self._timeout)
+        try:
+            self._stream, first = await self._session.router.open(
+                self._method, self._request, deadline, self._needs_primary
+            )
+            self._take(first)
+        except BaseException:
+            self._disconnect()
+            raise
+
         if self._has_ended:
             self._disconnect()
         return self
 
-    async def _receive(self, until: float = math.inf) -> None:
-        """Waits for one message, but for that of an open stream not beyond `until`."""
+    async def _receive(self, until: float = math.inf, deadline: float = math.inf) -> None:
+        """Waits for one message, but not beyond `until`. Fails if it cannot open a stream before `deadline`."""
         pause = PAUSE_MIN
-        give_up_at = math.inf
         while not self._items and not self._has_ended and time.monotonic() < until:
             stream = self._stream
             if stream is None:
-                await self._open()
+                await self._open(deadline)
                 continue
 
             try:
                 return await self._read(stream, until)
             except (Unavailable, Unauthenticated):
                 # The token may only have expired. Nodes may also accept each new stream, and then fail it again.
-                if time.monotonic() >= give_up_at:
+                if time.monotonic() + pause >= deadline:
                     raise
-            give_up_at = min(give_up_at, time.monotonic() + self._timeout)
+            deadline = min(deadline, time.monotonic() + self._timeout)
             await self._session.runtime.sleep(pause)
             pause = min(pause * 2, PAUSE_MAX)
 
     async def _read(self, stream: Stream, until: float) -> None:
         try:
             message = await stream.read(min(until, time.monotonic() + max(self._timeout, SILENCE_MIN)))
-            if message is None and self._is_endless:
+            if message is not None:
+                self._take(message)
+            elif self._is_endless:
                 raise Unavailable("the node ended the stream")
+            else:
+                self._has_ended = True
+                self._disconnect()
         except BaseException:
             self._disconnect()
             raise
-
-        if message is None:
-            self._has_ended = True
-        else:
-            self._take(message)
 
     def _disconnect(self) -> None:
         stream = self._stream
@@ -159,17 +167,101 @@ class Scan(Feed[Entry]):
         if not message.entries:
             return
 
-        self._items.extend(entry_of(entry.key, entry) for entry in message.entries)
+        entries = [entry_of(entry.key, entry) for entry in message.entries]
+        count = len(entries)
+        self._items += entries
         if request.reverse:
-            request.end = message.entries[-1].key
+            request.end = entries[-1].key
         else:
-            request.start = message.entries[-1].key + b"\0"
+            request.start = entries[-1].key + b"\0"
         if request.limit:
-            request.limit -= len(message.entries)
+            request.limit -= count
             self._has_ended |= request.limit == 0
 
+    async def _rest(self, deadline: float) -> list[Entry]:
+        entries: list[Entry] = []
+        async with self:
+            while True:
+                entries += self._items
+                self._items.clear()
+                if self._has_ended:
+                    return entries
+                time_left(deadline)
+                await self._receive(deadline, deadline)
 
-class Watch(Feed[Commit]):
+
+class _Fetch:
+    """Receives one message in the background, because the stream would end if a read were cancelled."""
+
+    def __init__(self, feed: Feed[Commit]) -> None:
+        self._feed = feed
+        self._done = feed._session.runtime.event()
+        self._once = threading.Lock()
+        self._is_done = False
+        self.error: Exception | None = None
+
+    async def wait(self, until: float) -> bool:
+        """Returns whether the message or an error has come."""
+        session = self._feed._session
+        session.locator.check()
+        if not self._once.locked() and not session.runtime.spawn(self._run()):
+            await self._run()
+
+        while not self._is_done:
+            await session.runtime.wait(self._done, max(0, min(until - time.monotonic(), PAUSE_MAX)))
+            session.locator.check()
+            if time.monotonic() >= until:
+                break
+        return self._is_done
+
+    async def _run(self) -> None:
+        if not self._once.acquire(blocking=False):
+            return
+        try:
+            await self._feed._receive()
+        except Exception as error:
+            self.error = error
+        finally:
+            self._is_done = True
+            self._done.set()
+
+
+class Commits(Feed[Commit]):
+    _fetch: _Fetch | None = None
+
+    async def __anext__(self) -> Commit:
+        await self._finish_fetch(math.inf)
+        commit = await super().__anext__()
+        self.position = commit.position
+        return commit
+
+    async def poll(self, timeout: Time) -> Commit | None:
+        """The next commit; None if none comes within `timeout`, or after `close`. The stream stays open."""
+        until = time.monotonic() + _inputs.seconds("timeout", timeout, least=0)
+        has_fetched = False
+        while await self._finish_fetch(until):
+            if self._items or self._has_ended:
+                return await anext(self, None)
+            if has_fetched and time.monotonic() >= until:
+                break
+            self._fetch = _Fetch(self)
+            has_fetched = True
+        return None
+
+    async def _finish_fetch(self, until: float) -> bool:
+        fetch = self._fetch
+        if fetch is None or self._is_closed:
+            return True
+        if not await fetch.wait(until):
+            return False
+
+        self._fetch = None
+        if fetch.error:
+            raise fetch.error
+        return True
+
+
+class Watch(Commits):
     """The commits that change some keys, in order and each once. All up to `position` have been returned."""
 
     _method = "Kv/Watch"
@@ -185,24 +277,19 @@ class Watch(Feed[Commit]):
             # The node has not reached the position of the watch yet.
             return
 
-        self._request.after.CopyFrom(message.position)
         if commit.changes or self._progress:
-            self._items.append(commit)
+            self._items += [commit]
         else:
             self.position = commit.position
+        self._request.after.CopyFrom(message.position)
 
-    async def __anext__(self) -> Commit:
-        commit = await super().__anext__()
-        self.position = commit.position
-        return commit
-
-    async def _has_changed(self, until: float) -> bool:
+    async def _has_changed(self, until: float, deadline: float) -> bool:
         """Waits for one message, which takes about a second at most."""
-        await self._receive(until)
+        await self._receive(until, deadline)
         return bool(self._items)
 
 
-class Consumer(Feed[Commit]):
+class Consumer(Commits):
     """The commits of a slot, in order and each once. All up to `position` have been returned.
 
     About once a second, a commit without changes reports progress. Confirm those too, because the slot keeps the WAL of
@@ -217,21 +304,16 @@ class Consumer(Feed[Commit]):
             raise InvalidArgument(f"slot {self._request.name} is physical and has no commits; give a logical one")
 
         position = position_of(message.position)
-        self._request.after.CopyFrom(message.position)
         # Only the first message of a stream names the cluster.
         if message.system_id:
             self._request.system_id = message.system_id
             self.position = position
-            return
-
-        self._items.extend(commit_of(commit) for commit in message.commits)
-        if not self._items or self._items[-1].position != position:
-            self._items.append(Commit(position, []))
-
-    async def __anext__(self) -> Commit:
-        commit = await super().__anext__()
-        self.position = commit.position
-        return commit
+        else:
+            commits = [commit_of(commit) for commit in message.commits]
+            if not commits or commits[-1].position != position:
+                commits.append(Commit(position, []))
+            self._items += commits
+        self._request.after.CopyFrom(message.position)
 
     async def confirm(self, position: Position | None = None) -> None:
         """Releases the commits up to `position`, by default all that have been returned."""
@@ -243,4 +325,4 @@ class Consumer(Feed[Commit]):
         request = slot_pb2.AdvanceSlotRequest(
             name=slot.name, position=confirmed, consumer=slot.consumer, system_id=slot.system_id
         )
-        await self._session.router.call("Slots/AdvanceSlot", request, self._timeout)
+        await self._session.router.write("Slots/AdvanceSlot", request, self._timeout)

@@ -13,23 +13,27 @@ from typing import TypeVar
 from . import _inputs, compare, step
 from ._inputs import Data, Durability, Range, Time
 from ._results import Position, position_of
-from ._session import Read, Session
+from ._session import Read, Session, time_left
 from ._streams import Scan
-from .errors import Conflict, PreconditionFailed, UsageError
+from .errors import Conflict, PreconditionFailed, Unavailable, UsageError
 from .v1 import kv_pb2 as kv
 
 T = TypeVar("T")
 
 PAUSE_MIN = 0.002
 PAUSE_MAX = 0.25
+COMMIT_TIME_MIN = 1.0
+"""A commit that begins just before the deadline gets this long, because its outcome would otherwise be unknown."""
+
+_CONFLICT = "not written: others kept changing what the transaction read; read less, or allow more time"
 
 
 class Transaction:
     """One run of the function of `transact`. Its writes stay in the client until the function returns."""
 
-    def __init__(self, session: Session, timeout: float) -> None:
+    def __init__(self, session: Session, deadline: float) -> None:
         self._session = session
-        self._timeout = timeout
+        self._deadline = deadline
         self._position: Position | None = None
         self._values: dict[bytes, bytes | None] = {}
         self._writes: dict[bytes, kv.Step] = {}
@@ -57,7 +61,7 @@ class Transaction:
         while True:
             read = self._read_options()
             scan = await Scan._begin(self._session, keys, read, limit=wanted, reverse=reverse)
-            stored = {entry.key: entry.value async for entry in scan}
+            stored = {entry.key: entry.value for entry in await scan._rest(self._deadline)}
             if self._accepts(read, scan.position):
                 break
 
@@ -96,13 +100,22 @@ class Transaction:
     def _read_options(self) -> Read:
         self._check_open()
         if self._position is None:
-            return self._session.read_options(consistency="linearizable", timeout=self._timeout)
-        return self._session.read_options(at=self._position, timeout=self._timeout)
+            return self._session.read_options(consistency="linearizable", timeout=time_left(self._deadline))
+        return self._session.read_options(at=self._position, timeout=time_left(self._deadline))
 
     def _accepts(self, read: Read, position: Position) -> bool:
         """The first answer fixes the position. A concurrent read that chose another one must be repeated."""
         self._position = self._position or position
         return read.options is not None or position == self._position
+
+    async def _run(self, function: Callable[["Transaction"], Awaitable[T]]) -> T:
+        try:
+            result = await function(self)
+        finally:
+            self._has_ended = True
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise TypeError("a generator would run after its transaction has ended; return a list instead")
+        return result
 
     async def _commit(self, durability: Durability | None) -> bool:
         """Returns False after a conflict."""
@@ -112,7 +125,8 @@ class Transaction:
         # The nested transaction tells a failed requirement from a conflict.
         otherwise = [step.txn(when=self._required)] if self._required else []
         txn = _inputs.txn(self._required + self._unchanged, self._writes.values(), otherwise)
-        outcome = await self._session.txn(txn, durability=durability, timeout=self._timeout)
+        timeout = max(time_left(self._deadline), COMMIT_TIME_MIN)
+        outcome = await self._session.txn(txn, durability=durability, timeout=timeout)
         if not outcome and self._required and not outcome.results[0][0]:
             raise PreconditionFailed("not written: a required condition does not hold", "PRECONDITION_FAILED")
         return outcome.succeeded
@@ -123,19 +137,22 @@ async def transact(
 ) -> T:
     deadline = time.monotonic() + timeout
     pause_max = PAUSE_MIN
+    is_late_retry = False
     while True:
-        transaction = Transaction(session, timeout)
+        transaction = Transaction(session, deadline)
         try:
-            result = await function(transaction)
-        finally:
-            transaction._has_ended = True
-        if inspect.isgenerator(result) or inspect.isasyncgen(result):
-            raise TypeError("a generator would run after its transaction has ended; return a list instead")
-        if await transaction._commit(durability):
-            return result
+            result = await transaction._run(function)
+            if await transaction._commit(durability):
+                return result
+        except Unavailable as error:
+            # The conflicts have used up the time, and not this run.
+            if is_late_retry:
+                raise Conflict(_CONFLICT) from error
+            raise
 
         pause = random.uniform(0, pause_max)
         if time.monotonic() + pause >= deadline:
-            raise Conflict("not written: others kept changing what the transaction read; read less, or allow more time")
+            raise Conflict(_CONFLICT)
         await session.runtime.sleep(pause)
         pause_max = min(pause_max * 2, PAUSE_MAX)
+        is_late_retry = deadline - time.monotonic() < timeout / 2

@@ -26,7 +26,8 @@ class Refused(Error):
 class OutcomeUnknown(Error):
     """The write may have taken effect, or may still do so. `Client.resolve` asks again.
 
-    The exception can be pickled. Its `__cause__` is the error of the last attempt.
+    The exception can be pickled. Its `__cause__` is the error of the last attempt. If `revoke` or `confirm` runs out
+    of time, the exception is also an `Unavailable`, because these calls are harmless to repeat.
     """
 
     request_id: bytes
@@ -54,7 +55,7 @@ class LockLost(Error):
 
 
 class UsageError(Error, RuntimeError):
-    """An object is used after its end, after a fork, or in another event loop."""
+    """An object is used after its end, after a fork, in another event loop, or beside the fixture of a test."""
 
 
 class TlsError(Refused):

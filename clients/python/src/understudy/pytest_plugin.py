@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from ._transport import isolation
 from .testing import Cluster
 
 _CREDENTIALS = ("CLIENT_CA", "TLS_CA", "CLIENT_CERT", "CLIENT_KEY", "USER", "TOKEN")
@@ -21,9 +22,20 @@ def understudy_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     yield from _run(3, monkeypatch)
 
 
+@pytest.fixture(autouse=True)
+def _understudy_isolation(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Also covers the fixtures of a test that begin before its cluster, and end after it."""
+    isolation.is_enforced = not {"understudy_server", "understudy_cluster"}.isdisjoint(request.fixturenames)
+    yield
+    isolation.is_enforced = False
+
+
 def _run(nodes: int, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     with Cluster(nodes) as cluster:
         monkeypatch.setenv("UNDERSTUDY_ENDPOINTS", cluster.endpoints)
         for name in _CREDENTIALS:
             monkeypatch.delenv(f"UNDERSTUDY_{name}", raising=False)
+        monkeypatch.setattr(isolation, "is_environment_replaced", True)
+        # A test may ask for the fixture only while it runs.
+        isolation.is_enforced = True
         yield cluster

@@ -14,7 +14,7 @@ def get(key: Data) -> kv.Step:
 
 
 def scan(keys: Range, *, limit: int | None = None, reverse: bool = False, keys_only: bool = False) -> kv.Step:
-    """The result is a list of `Entry`."""
+    """The result is `Entries`: a list of `Entry`, whose `more` tells whether the range has further keys."""
     checked = _inputs.keys(_inputs.key_range(keys))
     return kv.Step(range=kv.RangeStep(keys=checked, limit=_inputs.limit(limit), reverse=reverse, keys_only=keys_only))
 

@@ -15,10 +15,13 @@ from typing import Any
 from typing_extensions import Self
 
 from . import Client, Security, Unavailable
+from ._transport import isolation
 from .v1 import cluster_pb2
 
 _WAIT_MAX = 60.0
 _POLL = 0.05
+_GUARD = 'read -r line; kill -KILL "$1"; sleep 1; rm -rf -- "$2"'
+"""Removes a server and its data when the input ends, which happens however the owner dies."""
 
 
 class Cluster:
@@ -47,6 +50,7 @@ class Cluster:
         self._flags = list(flags)
         self._security = security or Security()
         self._servers: dict[str, subprocess.Popen[bytes]] = {}
+        self._guards: dict[str, subprocess.Popen[bytes]] = {}
         self._frozen: set[str] = set()
         self._cleanup = ExitStack()
         try:
@@ -54,7 +58,8 @@ class Cluster:
             self.addresses = {f"n{number + 1}": self._reserve_address() for number in range(nodes)}
             self._peers = {name: self._reserve_address() for name in self.addresses}
             self.endpoints = ",".join(self.addresses.values())
-            self._observer = self.client(timeout=2)
+            isolation.temporary_addresses.update(self.addresses.values())
+            self._cleanup.callback(isolation.temporary_addresses.difference_update, self.addresses.values())
             self.heal()
         except BaseException:
             self.close()
@@ -68,12 +73,14 @@ class Cluster:
     def primary(self) -> str:
         """Waits until a primary accepts writes and all running nodes follow it. Returns its name."""
         deadline = time.monotonic() + _WAIT_MAX
-        while time.monotonic() < deadline and all(server.poll() is None for server in self._servers.values()):
-            with suppress(Unavailable):
-                status = self._observer.status()
-                if self._is_settled(status):
-                    return status.primary
-            time.sleep(_POLL)
+        # A client that stayed open would keep the test from forking.
+        with Client(self.endpoints, security=self._security, timeout=2) as observer:
+            while time.monotonic() < deadline and all(server.poll() is None for server in self._servers.values()):
+                with suppress(Unavailable):
+                    status = observer.status()
+                    if self._is_settled(status):
+                        return status.primary
+                time.sleep(_POLL)
 
         logs = [f"{log.name}:\n{log.read_text(errors='replace')[-2000:]}" for log in self.directory.glob("*.log")]
         raise RuntimeError("\n".join(["a server has exited, or the cluster did not become ready", *logs]))
@@ -94,6 +101,10 @@ class Cluster:
     def kill(self, name: str) -> None:
         server = self._servers.pop(name)
         server.kill()
+        if guard := self._guards.pop(name, None):
+            with guard:
+                guard.kill()
+                guard.wait()
         server.wait()
         self._frozen.discard(name)
 
@@ -139,6 +150,11 @@ class Cluster:
         with (self.directory / f"{name}.log").open("ab") as log:
             self._servers[name] = subprocess.Popen(
                 command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+            # In its own session, the guard survives a signal to the owner's process group.
+            guard = ["/bin/sh", "-c", _GUARD, "guard", str(self._servers[name].pid), str(self.directory)]
+            self._guards[name] = subprocess.Popen(
+                guard, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True
             )
 
     def _is_settled(self, status: cluster_pb2.StatusResponse) -> bool:

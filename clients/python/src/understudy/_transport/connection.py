@@ -7,6 +7,7 @@ from typing import Any
 import grpc
 
 from ..errors import Error, Unavailable
+from . import forks
 from .runtime import Runtime
 from .wire import NoAnswer, error_of, messages_of
 
@@ -31,10 +32,8 @@ class Connection:
     def __init__(self, runtime: Runtime, address: str, tls: grpc.ChannelCredentials | None) -> None:
         self._runtime = runtime
         self._address = address
-        if tls:
-            self._channel = runtime.grpc.secure_channel(f"dns:///{address}", tls, _OPTIONS)
-        else:
-            self._channel = runtime.grpc.insecure_channel(f"dns:///{address}", _OPTIONS)
+        self._channel = runtime.channel(f"dns:///{address}", tls, _OPTIONS)
+        forks.open_channels.add(id(self))
         self._methods: dict[str, Any] = {}
         self._calls: set[Any] = set()
         self.streams: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -42,13 +41,13 @@ class Connection:
 
     async def call(self, method: str, request: bytes, headers: Headers, deadline: float) -> Any:
         try:
-            call = self._start(self._channel.unary_unary, method, request, headers, deadline - time.monotonic())
+            call = self._start(method, False, request, headers, deadline - time.monotonic())
             return await self._runtime.answer(call, self._calls)
         except grpc.RpcError as failure:
             raise await self._failed(failure) from None
 
     def open(self, method: str, request: bytes, headers: Headers) -> Any:
-        call = self._start(self._channel.unary_stream, method, request, headers, None)
+        call = self._start(method, True, request, headers, None)
         self.streams[id(call)] = call
         return call
 
@@ -68,16 +67,24 @@ class Connection:
                 call.cancel()
         await self._runtime.close(self._channel)
 
-    def _start(self, kind: Any, method: str, request: bytes, headers: Headers, timeout: float | None) -> Any:
+        # An exception that the application keeps may refer to this connection.
+        self._channel = None
+        self._methods = {}
+        forks.note_closed(id(self))
+
+    def _start(self, method: str, is_stream: bool, request: bytes, headers: Headers, timeout: float | None) -> Any:
+        channel = self._channel
         if self.is_closed:
             raise Unavailable(f"the connection to {self._address} was closed")
         if method.startswith("Slots/"):
             # A node that forwards passes these calls on only if it is asked to.
             headers = [*headers, ("understudy-member", "@primary")]
         try:
-            if method not in self._methods:
-                self._methods[method] = kind(f"/understudy.v1.{method}", None, messages_of(method)[1].FromString)
-            return self._methods[method](request, timeout=timeout, metadata=headers)
+            methods = self._methods
+            if method not in methods:
+                kind = channel.unary_stream if is_stream else channel.unary_unary
+                methods[method] = kind(f"/understudy.v1.{method}", None, messages_of(method)[1].FromString)
+            return self._runtime.start(methods[method], is_stream, request, timeout=timeout, metadata=headers)
         except ValueError:
             # Another thread can close the channel at any moment.
             if self.is_closed:

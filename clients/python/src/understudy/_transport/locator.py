@@ -19,10 +19,12 @@ from ..errors import Error, NotPrimary, Refused, Unavailable, UsageError, WrongC
 from ..v1.cluster_pb2 import MEMBER_STATE_DELAYED, StatusResponse
 from .clusters import Clusters
 from .node import Lane, Node
-from .runtime import Runtime
+from .runtime import Runtime, finish
 from .security import Account
 
 PROBE_TIMEOUT = 5.0
+INLINE_PROBE_TIMEOUT = 1.0
+"""Without threads, the caller probes one node after another."""
 SEARCH_INTERVAL = 0.015
 """Between two probes of a node while calls have nowhere to go."""
 REFRESH_INTERVAL = 2.0
@@ -62,7 +64,7 @@ class Wait:
 
     node: Node
     overdue_at: float
-    deadline: float = math.inf
+    deadline: float
     cancel: Callable[[], object] | None = None
 
 
@@ -179,13 +181,11 @@ class Locator:
                 causes.append(f"{address}: {cause}")
         return Unavailable(f"found no primary in time; check the endpoints and TLS ({'; '.join(causes)})")
 
-    def begin(self, wait: Wait) -> Wait:
+    def begin(self, wait: Wait) -> None:
         with self._mutex:
             self._waits.add(wait)
             if not self._is_watching:
-                self._runtime.spawn(self._watch())
-                self._is_watching = True
-        return wait
+                self._is_watching = self._runtime.spawn(self._watch())
 
     def end(self, wait: Wait) -> None:
         with self._mutex:
@@ -230,15 +230,20 @@ class Locator:
 
     def _ask(self, interval: float, only: _Report | None = None) -> None:
         now = time.monotonic()
+        inline = []
         with self._mutex:
             for report in [only] if only else self._reports.values():
                 if not report.is_asked and now >= report.asked_at + interval and not self._fatal:
-                    self._runtime.spawn(self._probe(report))
-                    report.is_asked = True
+                    report.is_asked = self._runtime.spawn(self._probe(report, PROBE_TIMEOUT))
                     report.asked_at = now
+                    if not report.is_asked:
+                        inline.append(report)
 
-    async def _probe(self, report: _Report) -> None:
-        deadline = time.monotonic() + PROBE_TIMEOUT
+        for report in inline:
+            finish(self._probe(report, INLINE_PROBE_TIMEOUT))
+
+    async def _probe(self, report: _Report, timeout: float) -> None:
+        deadline = time.monotonic() + timeout
         status = error = None
         try:
             status = await report.node.attempt(
@@ -316,8 +321,9 @@ class Locator:
 
     async def _watch(self) -> None:
         idle_ticks = 0
-        while True:
-            await self._runtime.sleep(TICK)
+        stopped = self._runtime.event()
+        while not self._fatal:
+            await self._runtime.wait(stopped, TICK)
             with self._mutex:
                 waits = list(self._waits)
                 idle_ticks = 0 if waits else idle_ticks + 1
@@ -327,8 +333,11 @@ class Locator:
 
             now = time.monotonic()
             for wait in waits:
-                if wait.cancel and now >= wait.deadline:
-                    wait.cancel()
+                if now >= wait.deadline:
+                    # An interrupt may have kept the caller from ending its wait.
+                    self.end(wait)
+                    if wait.cancel:
+                        wait.cancel()
 
             primary = self._primary
             is_confirmed = primary and now < primary.answered_at + ROLE_VALID

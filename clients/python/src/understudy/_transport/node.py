@@ -43,7 +43,7 @@ class Node:
         self._is_retired = False
         # Members accept the same token, but a standby of the archive and another cluster have other keys.
         self._token = account.token
-        self._logging_in = threading.Lock()
+        self._login: object = None
         self._refusal: tuple[float, Refused] | None = None
 
     async def attempt(self, lane: Lane, send: Send[T], deadline: float) -> T:
@@ -107,11 +107,25 @@ class Node:
 
     async def _log_in(self, connection: Connection, old: Token, deadline: float, may_borrow: bool) -> Refused | None:
         """Replaces `old`, unless another call does so first. A borrowed token comes from a login at another node."""
-        while not self._logging_in.acquire(blocking=False):
-            if connection.is_closed or time.monotonic() >= deadline:
-                raise Unavailable(f"{self.address} has not answered the login")
-            await self._runtime.sleep(LOGIN_POLL)
+        # Unlike a lock, the claim is taken inside `try`, so that no interrupt leaves it behind.
+        claim = object()
+        try:
+            while True:
+                with self._mutex:
+                    self._login = self._login or claim
+                if self._login is claim:
+                    return await self._replace_token(connection, old, deadline, may_borrow)
 
+                if connection.is_closed or time.monotonic() >= deadline:
+                    raise Unavailable(f"{self.address} has not answered the login")
+                await self._runtime.sleep(LOGIN_POLL)
+        finally:
+            if self._login is claim:
+                self._login = None
+
+    async def _replace_token(
+        self, connection: Connection, old: Token, deadline: float, may_borrow: bool
+    ) -> Refused | None:
         account = self._account
         now = time.monotonic()
         try:
@@ -137,5 +151,3 @@ class Node:
                 # The request itself was not sent.
                 raise NotReady(f"cannot log in: {error}") from None
             raise
-        finally:
-            self._logging_in.release()

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
-from ..errors import Error, NotReady, OutcomeUnknown, RequestIdReused
-from . import wire
+from ..errors import Error, NotReady, OutcomeUnknown, RequestIdReused, TooManyWatchers, Unavailable
+from . import isolation, wire
 from .connection import Connection, Headers
 from .locator import Locator, Wait
 from .node import Lane, Node
@@ -36,25 +36,28 @@ ANSWER_MARGIN = 0.25
 """A server stops waiting before the deadline, by a tenth of the timeout and at most this."""
 
 _URGENT = {"Leases/KeepAlive", "Slots/AdvanceSlot"}
+_IDEMPOTENT = {"Leases/Revoke", "Slots/AdvanceSlot"}
 _log = logging.getLogger("understudy")
 
 
 class Stream:
     """One stream from one node."""
 
-    def __init__(self, locator: Locator, node: Node, connection: Connection, call: Any) -> None:
+    def __init__(self, runtime: Runtime, locator: Locator, node: Node, connection: Connection, call: Any) -> None:
         self._locator = locator
         self._node = node
         self._connection = connection
         self._call = call
         self._system_id = locator.system_id
         self._is_over = False
+        self._finalizer = runtime.cancel_with(self, call)
 
     async def read(self, deadline: float) -> Any:
         """The next message; None at the end. Every exception ends the stream."""
         self._locator.check()
-        wait = self._locator.begin(Wait(self._node, time.monotonic() + MESSAGE_TIME, deadline, self.cancel))
+        wait = Wait(self._node, time.monotonic() + MESSAGE_TIME, deadline, self.cancel)
         try:
+            self._locator.begin(wait)
             if self._is_over:
                 raise wire.NoAnswer(f"the cluster of {self._node.address} has a successor")
             self._locator.look_for_move()
@@ -72,16 +75,23 @@ class Stream:
 
     def cancel(self) -> None:
         self._call.cancel()
+        self._finalizer.detach()
         self._connection.streams.pop(id(self._call), None)
 
 
 class Router:
-    def __init__(self, runtime: Runtime, locator: Locator) -> None:
+    def __init__(self, runtime: Runtime, locator: Locator, shell_addresses: list[str]) -> None:
+        """`shell_addresses` is empty if the application or a fixture has chosen the endpoints."""
         self._runtime = runtime
         self._locator = locator
+        self._shell_addresses = shell_addresses
 
     async def call(self, method: str, request: Message, timeout: float, needs_primary: bool = True) -> Any:
         """Sends a request that is harmless to repeat."""
+        # The leases of other tests stay alive.
+        if method != "Leases/KeepAlive":
+            isolation.check(self._shell_addresses)
+
         payload = request.SerializeToString()
         deadline = time.monotonic() + timeout
         lane = Lane.URGENT if method in _URGENT else Lane.CALLS
@@ -91,31 +101,34 @@ class Router:
 
     async def open(self, method: str, request: Message, deadline: float, needs_primary: bool) -> tuple[Stream, Any]:
         """Returns a stream and its first message."""
+        isolation.check(self._shell_addresses)
 
         async def send(node: Node, via: Connection, headers: Headers) -> tuple[Stream, Any]:
             call = via.open(method, request.SerializeToString(), headers)
-            stream = Stream(self._locator, node, via, call)
-            self._runtime.cancel_with(stream, call)
+            stream = Stream(self._runtime, self._locator, node, via, call)
 
             first = await stream.read(deadline)
             if first is None:
                 raise wire.NoAnswer(f"{node.address} ended the stream without a message")
             return stream, first
 
-        try:
-            return await self._retry(Lane.STREAMS, send, deadline, needs_primary)
-        except wire.HISTORY_GONE:
-            if needs_primary:
+        async def send_anywhere(node: Node, via: Connection, headers: Headers) -> tuple[Stream, Any]:
+            try:
+                return await send(node, via, headers)
+            except (TooManyWatchers, *wire.HISTORY_GONE):
+                for other in await self._locator.readers():
+                    if other is not node:
+                        with suppress(Error):
+                            return await other.attempt(Lane.STREAMS, partial(send, other), deadline)
                 raise
-            for node in await self._locator.readers():
-                with suppress(Error):
-                    return await node.attempt(Lane.STREAMS, partial(send, node), deadline)
-            raise
+
+        return await self._retry(Lane.STREAMS, send if needs_primary else send_anywhere, deadline, needs_primary)
 
     async def write(self, method: str, request: Any, timeout: float, sent_at: float | None = None) -> Any:
-        """Sends a request that has a request id. `sent_at` is set if an earlier call may have sent it."""
+        """Sends a request that has a request id, or is idempotent. `sent_at` is set if it may have been sent before."""
         # A closed client must not report an unknown outcome, which its caller would try to resolve.
         self._locator.check()
+        isolation.check(self._shell_addresses)
         payload = request.SerializeToString()
         deadline = time.monotonic() + timeout
         # Unlike the monotonic clock, the time of day advances while the machine is suspended.
@@ -134,14 +147,18 @@ class Router:
                 raise
 
         try:
-            return await self._retry(Lane.CALLS, send, deadline, True)
+            return await self._retry(Lane.URGENT if method in _URGENT else Lane.CALLS, send, deadline, True)
         except Error as error:
             # A refusal concerns only the last attempt, unless the id belongs to another commit.
             if in_doubt_since is None or isinstance(error, RequestIdReused):
                 raise
-            message = f"not known whether request {request.request_id.hex()} took effect; ask with resolve(): {error}"
-            unknown = OutcomeUnknown(message, error.reason, error.metadata)
-            unknown.request_id = request.request_id
+
+            request_id = getattr(request, "request_id", b"")
+            what = f"request {request_id.hex()}" if request_id else "the request"
+            message = f"not known whether {what} took effect; ask with resolve(): {error}"
+            kind = wire.Unconfirmed if method in _IDEMPOTENT and isinstance(error, Unavailable) else OutcomeUnknown
+            unknown = kind(message, error.reason, error.metadata)
+            unknown.request_id = request_id
             unknown.method = method
             unknown.request = payload
             unknown.sent_at = sent_at or in_doubt_since
@@ -160,8 +177,9 @@ class Router:
             now = time.monotonic()
             pause = 0.0
             if node := self._locator.choose(needs_primary, began):
-                wait = self._locator.begin(Wait(node, now + ANSWER_TIME))
+                wait = Wait(node, now + ANSWER_TIME, deadline)
                 try:
+                    self._locator.begin(wait)
                     return await node.attempt(lane, partial(send, node), deadline)
                 except Error as error:
                     if wire.may_retry(error):

@@ -37,6 +37,10 @@ class NoAnswer(errors.Unavailable):
     """The connection or the deadline ended an attempt, or the reason of the node is unknown to this client."""
 
 
+class Unconfirmed(errors.OutcomeUnknown, errors.Unavailable):
+    """A call that is harmless to repeat may have taken effect."""
+
+
 @functools.cache
 def messages_of(method: str) -> tuple[Any, Any]:
     """The classes of the request and the response of a method such as `Kv/Get`."""
@@ -68,7 +72,20 @@ def error_of(address: str, failure: Any) -> errors.Error:
         return errors.Refused(message, info.reason, info.metadata)
     if any(cause in message for cause in _TLS_CAUSES):
         return errors.TlsError(f"{message}; check that the server has TLS, its CA, and the host in its certificate")
+    if not info.reason:
+        message = f"{address}: {_explain(failure.code(), failure.details() or '')}"
     return NoAnswer(message, info.reason, info.metadata)
+
+
+def _explain(code: StatusCode, details: str) -> str:
+    """Replaces the words of gRPC for the usual failures of a connection."""
+    if code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED):
+        return "no answer in time; check that the server runs, or allow more time"
+    if "Connection refused" in details:
+        return "the connection was refused; check that the server runs"
+    if details.startswith(("Stream removed", "Socket closed", "recvmsg", "sendmsg")):
+        return "the connection broke; check that the server runs"
+    return details
 
 
 def may_have_taken_effect(error: errors.Error) -> bool:

@@ -1,0 +1,60 @@
+"""Interrupts each call once at every place where Python runs signal handlers: as a function begins, and after C."""
+
+import gc
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import understudy
+from understudy import prefix
+
+db = understudy.Client()
+other_thread = ThreadPoolExecutor(1)
+places = set()
+
+
+def interrupt_at_a_new_place(frame, event, function):
+    is_with = event == "c_return" and function.__name__ == "__enter__" and frame.f_globals is not vars(threading)
+    place = (event, frame.f_code, frame.f_lasti, frame.f_back.f_code, frame.f_back.f_lasti)
+    if event in ("call", "c_return") and not is_with and place not in places:
+        places.add(place)
+        raise KeyboardInterrupt
+
+
+def interrupt_everywhere(call):
+    known = None
+    while known != len(places):
+        known = len(places)
+        with suppress(KeyboardInterrupt):
+            sys.setprofile(interrupt_at_a_new_place)
+            call()
+            sys.setprofile(None)
+        other_thread.submit(read).result()
+
+
+def read():
+    assert db.get("k") == b"v"
+    assert [entry.value for entry in db.scan(prefix("k"))] == [b"v"]
+
+
+def hold():
+    with db.lock(f"door/{len(places)}", ttl=600):
+        pass
+
+
+# Python ignores an interrupt in a finalizer.
+sys.unraisablehook = lambda _: None
+gc.disable()
+db.put("k", "v")
+for call in (read, hold):
+    call()
+    interrupt_everywhere(call)
+assert len(places) > 200
+
+while db.count(prefix("door/")):
+    gc.collect()
+    time.sleep(0.1)
+other_thread.submit(db.close).result()
+print("done")

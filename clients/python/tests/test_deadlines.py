@@ -1,0 +1,58 @@
+"""The requests of one call share its deadline. Each request here uses up 100 seconds of a false clock."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from understudy import Client, Range, _lease, _lock, _session, _streams, _transaction, errors
+from understudy._transport.router import Router
+
+
+@pytest.fixture
+def deadlines(db, monkeypatch):
+    """The deadline of each request, by that clock."""
+    noted = []
+    clock = SimpleNamespace(time=time.time, time_ns=time.time_ns, clock_gettime=lambda _: 0, CLOCK_MONOTONIC=0)
+    clock.monotonic = lambda: began + 100 * len(noted)
+    began = round(time.monotonic())
+    for module in (_lease, _lock, _session, _streams, _transaction):
+        monkeypatch.setattr(module, "time", clock)
+
+    def noting(send):
+        def call(router, method, request, limit, *rest):
+            deadline = limit if send.__name__ == "open" else clock.monotonic() + limit
+            noted.append(deadline - began)
+            return send(router, method, request, limit, *rest)
+
+        return call
+
+    for name in ("call", "open", "write"):
+        monkeypatch.setattr(Router, name, noting(getattr(Router, name)))
+    return noted
+
+
+@pytest.mark.parametrize(
+    ("call", "expected"),
+    [
+        (lambda db: db.watch("k"), [1000] * 2),
+        (lambda db: db.transact(lambda tx: (tx.get("k"), tx.scan(Range()), tx.put("k", "v"))), [1000] * 3),
+        (lambda db: db.lock("door", ttl=5000).acquire(blocking_timeout=500), [503] * 3),
+    ],
+)
+def test_the_requests_of_a_call_have_one_deadline(deadlines, call, expected):
+    with Client(timeout=1000) as db:
+        call(db)
+    assert deadlines == expected
+
+
+def test_a_release_has_one_deadline(deadlines):
+    with Client(timeout=1000) as db, db.lock("door", ttl=5000):
+        pass
+    assert deadlines[3:] == [1300] * 2
+
+
+def test_a_transaction_does_not_commit_after_its_deadline(db, deadlines):
+    with pytest.raises(errors.Unavailable, match="timeout"):
+        db.transact(lambda tx: (tx.get("k"), tx.put("k", "v")), timeout=50)
+    assert db.get("k") is None

@@ -1,0 +1,88 @@
+"""The client among signals, greenlets, forks, mocks and the tests of an application."""
+
+import inspect
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from support import until
+
+import understudy
+
+
+def python(*arguments, **options):
+    return subprocess.run([sys.executable, "-B", *arguments], stdout=subprocess.PIPE, text=True, timeout=120, **options)
+
+
+@pytest.mark.parametrize("name", ["at_exit", "forks", "greenlets", "interrupts"])
+def test_a_program_reaches_its_end(db, name):
+    assert python(Path(__file__).parent / f"programs/{name}.py", check=True).stdout == "done\n"
+
+
+@pytest.mark.parametrize("name", understudy.asyncio.__all__)
+def test_no_blocking_method_looks_like_a_coroutine(name):
+    for _, method in inspect.getmembers(getattr(understudy, name), inspect.isfunction):
+        assert not inspect.iscoroutinefunction(inspect.unwrap(method))
+
+
+def test_a_mock_checks_the_arguments():
+    db = mock.create_autospec(understudy.Client, instance=True)
+    db.get.return_value = b"v"
+    assert db.get("k") == b"v"
+    with pytest.raises(TypeError):
+        db.scan()
+
+
+APPLICATION = """
+import os, pathlib, pytest, signal, understudy
+from understudy._transport import forks
+
+on_import = understudy.Client()
+explicit = understudy.Client(os.environ["UNDERSTUDY_ENDPOINTS"])
+
+def assert_refused(db):
+    for call in (db.delete, db.count, db.scan):
+        with pytest.raises(understudy.errors.UsageError, match="fixture"):
+            call(understudy.Range())
+
+@pytest.fixture
+def earlier():
+    assert_refused(understudy.Client())
+    yield
+    assert_refused(on_import)
+
+def test_with_the_fixture(earlier, understudy_server):
+    assert not forks.open_channels
+    assert_refused(on_import)
+    assert understudy.Client().get("order") is None
+    assert explicit.get("order") == b"paid"
+
+def test_without_it():
+    assert on_import.get("order") == b"paid"
+
+def test_that_is_killed(understudy_server):
+    pathlib.Path("cluster").write_text(f"{understudy_server.endpoints} {understudy_server.directory}")
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def is_listening(address):
+    host, port = address.split(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
+
+
+def test_a_fixture_spares_the_cluster_of_the_shell_and_ends_with_its_owner(server, db, tmp_path):
+    db.put("order", "paid")
+    (tmp_path / "test_shop.py").write_text(APPLICATION)
+    ran = python("-m", "pytest", "--exitfirst", cwd=tmp_path, env={**os.environ, "UNDERSTUDY_BIN": server.binary})
+    assert ran.returncode == -signal.SIGKILL, ran.stdout
+
+    address, directory = (tmp_path / "cluster").read_text().split(maxsplit=1)
+    until(lambda: not is_listening(address))
+    until(lambda: not Path(directory).exists())
