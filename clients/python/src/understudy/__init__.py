@@ -12,13 +12,13 @@ from ._inputs import Consistency, Durability, Range, prefix
 from ._results import Change, Commit, Entries, Entry, Outcome, Position
 from ._transport.security import Security
 from .errors import Error, OutcomeUnknown, Unavailable
-from .v1.kv_pb2 import Compare, Step
+from .v1.kv_pb2 import Compare as Compare
+from .v1.kv_pb2 import Step as Step
 
 __all__ = [
     "Change",
     "Client",
     "Commit",
-    "Compare",
     "Consistency",
     "Consumer",
     "Durability",
@@ -34,7 +34,6 @@ __all__ = [
     "Range",
     "Scan",
     "Security",
-    "Step",
     "Transaction",
     "Unavailable",
     "Watch",
