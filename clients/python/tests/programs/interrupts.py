@@ -5,7 +5,6 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 
 import understudy
 from understudy import prefix
@@ -16,6 +15,10 @@ places = set()
 
 
 def interrupt_at_a_new_place(frame, event, function):
+    # Unlike a signal, an exception from here skips the handlers of a generator that Python 3.10 resumes.
+    if sys.version_info < (3, 11) and event == "call" and frame.f_lasti >= 0:
+        return
+
     is_with = event == "c_return" and function.__name__ == "__enter__" and frame.f_globals is not vars(threading)
     place = (event, frame.f_code, frame.f_lasti, frame.f_back.f_code, frame.f_back.f_lasti)
     if event in ("call", "c_return") and not is_with and place not in places:
@@ -27,11 +30,12 @@ def interrupt_everywhere(call):
     known = None
     while known != len(places):
         known = len(places)
-        with suppress(KeyboardInterrupt):
+        try:
             sys.setprofile(interrupt_at_a_new_place)
             call()
             sys.setprofile(None)
-        other_thread.submit(read).result()
+        except KeyboardInterrupt:
+            other_thread.submit(read).result()
 
 
 def read():

@@ -2,7 +2,7 @@
 
 import threading
 import traceback
-from contextlib import suppress
+from contextlib import _GeneratorContextManager, suppress
 from typing import Any
 
 import grpc
@@ -10,10 +10,11 @@ import grpc
 from .wire import NoAnswer
 
 _LOCKING = (threading.Condition.__enter__.__code__, threading.Condition.__exit__.__code__)
+_YIELDING = (_GeneratorContextManager.__enter__.__code__, _GeneratorContextManager.__exit__.__code__)
 
 
 def release_locks(interrupt: BaseException) -> None:
-    """Frees the lock that grpcio keeps if `with condition:` is interrupted as it begins or ends.
+    """Frees the lock that grpcio keeps if a `with` block is interrupted as it begins or ends.
 
     All other threads would wait for that lock forever. Only the traceback leads to it.
     """
@@ -22,6 +23,8 @@ def release_locks(interrupt: BaseException) -> None:
             # The lock is reentrant, so it refuses a thread that does not hold it.
             with suppress(RuntimeError):
                 frame.f_locals["self"].release()
+        elif frame.f_code in _YIELDING:
+            frame.f_locals["self"].gen.close()
 
 
 class InlineStream:
