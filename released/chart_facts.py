@@ -51,8 +51,8 @@ def default_facts(path: str, value: object) -> Iterator[str]:
 def object_facts(installation: str, values: str) -> Iterator[str]:
     helm = [os.environ["UNDERSTUDY_HELM"], "template", "db", str(CHART), f"--set={values}"]
     for item in filter(None, yaml.safe_load_all(subprocess.check_output(helm))):
-        # What only serves a hook does not last, so nothing can refer to it.
-        if item["kind"] != "Secret" and "helm.sh/hook" in item["metadata"].get("annotations", {}):
+        # These do not last, so nothing can refer to them.
+        if item["kind"] in ("Job", "Pod"):
             continue
 
         path = f"{installation} | {item['kind']}/{item['metadata']['name']}"

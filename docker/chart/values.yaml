@@ -1,5 +1,9 @@
 # docs/operate/kubernetes.md explains how to use these values.
 
+# The objects are named RELEASE, or RELEASE-NAMEOVERRIDE, or FULLNAMEOVERRIDE. Set one of these in a subchart, and never change it.
+nameOverride: ""
+fullnameOverride: ""
+
 # No image is published: build docker/Dockerfile, and push the result to your registry.
 image:
   repository: understudy
@@ -18,7 +22,7 @@ resources:
   limits:
     memory: 2Gi
 
-# Kubernetes does not allow an upgrade to change these.
+# An upgrade alone cannot change these: see "Grow the volumes" in the manual.
 storage:
   size: 10Gi
   # Empty: the default StorageClass.
@@ -64,11 +68,13 @@ auth:
   # A Secret with the admin's `password`. Empty: the chart makes the Secret RELEASE-user-admin.
   adminSecret: ""
   # More users, such as `shop: {roles: [readwrite]}`. The password is in the Secret that `secret` names, or else in RELEASE-user-NAME.
-  # The chart never removes a user or revokes a role.
+  # In the name of that Secret, "-" replaces "_", "." and "@". A role that you take from a user is revoked, but no user is removed.
   users: {}
+  # Roles besides the built-in ones, such as `orders: {grants: [{prefix: orders/, read: true, write: true}]}`.
+  roles: {}
 
 backup:
-  # s3://BUCKET/PREFIX. Empty: no archive and no backups.
+  # s3://BUCKET/PREFIX, the same with az:// or gs://, or file:///DIRECTORY on a shared volume. Empty: no archive and no backups.
   url: ""
   # A cron expression, in UTC.
   schedule: "0 2 * * *"
@@ -83,12 +89,34 @@ restore:
   toTime: ""
   toName: ""
 
-# Encrypts the repository of backup.url, which must be new or already encrypted. With a key, that of restore.url must be encrypted too.
+# Runs one server that follows the archive of another cluster, until you promote it. It needs replicas=1.
+standbyOf:
+  url: ""
+  # The cluster to follow, if the repository has several.
+  systemId: ""
+
+# For the loss of half of the volumes or more: see "Recover from one volume" in the manual.
+recovery:
+  # The pod whose volume becomes the new cluster.
+  survivor: ""
+  # Stops all servers, and mounts that volume in the pod SURVIVOR-recovery.
+  stopped: false
+
+# Each of these turns off a check before an upgrade.
+upgrade:
+  # Restarts pods although the cluster then loses its majority, because another member is down.
+  allowOutage: false
+  # For tools such as Argo CD, where the chart cannot see that you have deleted the StatefulSet to change its storage.
+  allowNewStorage: false
+  # For the same tools, where the chart makes its CA and its passwords again in each rendering.
+  allowNewSecrets: false
+
+# Encrypts the repository of backup.url, which must be new or already encrypted. With a key, that of restore or standbyOf must be encrypted too.
 encryption:
   # A Secret whose `key.txt` is a file that age-keygen has written. Keep a copy elsewhere: without it, nothing can be restored.
   secret: ""
 
-# For backups and a restore.
+# For a repository in S3. The variables of Azure and Google come from extraEnvFrom.
 s3:
   # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Empty: the credentials of the service account or the machine.
   secret: ""
@@ -130,13 +158,32 @@ spread:
 minReadySeconds: 5
 
 clusterDomain: cluster.local
+
+# An existing ServiceAccount. Empty: the chart makes one, with these annotations.
+serviceAccountName: ""
 serviceAccountAnnotations: {}
+
+# For every pod.
 podAnnotations: {}
 podLabels: {}
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
+# The servers get it in addition to `spread`. Other pods get only its nodeAffinity.
+affinity: {}
+
+# For the servers: for example the credentials of a cloud, or a shared volume for backups.
 extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# Overrides for the pods of the Jobs and of `helm test`, for example to keep out a sidecar that never ends.
+jobs:
+  podAnnotations: {}
+  podLabels: {}
+  # By default, they request 10m and 32Mi, and are limited to 256Mi and to the CPU limit of the servers.
+  resources: {}
 
 # Where the platform assigns the ids, set these three to null.
 podSecurityContext:

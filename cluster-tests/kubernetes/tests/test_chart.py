@@ -1,8 +1,10 @@
 """What the chart renders and refuses. These tests need Helm, but no Kubernetes."""
 
 import base64
+import json
 import os
 import re
+import shutil
 
 import pytest
 import yaml
@@ -13,6 +15,8 @@ HELM = os.environ["UNDERSTUDY_HELM"]
 OWN_SECRET = "tls.source=secret,tls.memberSecret=own"
 OPEN = "tls.enabled=false,auth.enabled=false"
 MONITORING = "monitoring.serviceMonitor=true,monitoring.alerts=true"
+STANDBY = "replicas=1,standbyOf.url=gs://bucket/db,standbyOf.systemId=0123456789abcdef"
+STOPPED = "recovery.survivor=db-1,recovery.stopped=true"
 EVERYTHING = (
     f"{MONITORING},replicas=2,witness.enabled=true,networkPolicy.enabled=true,auth.users.shop.roles={{readwrite}},"
     "tls.source=cert-manager,tls.publicIssuerRef.name=company,tls.userCaSecret=users,tls.extraHosts={db.example},"
@@ -24,6 +28,10 @@ EVERYTHING = (
 def render(*assignments, values=None):
     flags = [f"--set={assignment}" for assignment in assignments]
     text = run(HELM, "template", "db", CHART, "--namespace=shop", "--values=-", *flags, stdin=yaml.dump(values or {}))
+    return parse(text)
+
+
+def parse(text):
     return {f"{it['kind']}/{it['metadata']['name']}": it for it in yaml.safe_load_all(text) if it}
 
 
@@ -34,6 +42,12 @@ def pods(objects):
 
 def selected(objects, labels):
     return {name for name, pod in pods(objects).items() if labels.items() <= pod["metadata"]["labels"].items()}
+
+
+def wanted(objects, job):
+    """The file that a Job applies."""
+    [pod] = [pod for name, pod in pods(objects).items() if name.startswith(f"Job/db-{job}")]
+    return json.loads(pod["metadata"]["annotations"]["understudy/wanted.json"])
 
 
 def server(*assignments):
@@ -67,6 +81,12 @@ def test_the_chart_has_the_version_of_the_workspace():
         ("tls.enabled=false", "auth.enabled=false"),
         ("auth.users.admin.roles={admin}", "auth.adminSecret"),
         ("auth.users.Shop.roles={admin}", "Shop"),
+        ("auth.users.a_b.roles={admin},auth.users.a-b.roles={admin}", "share the Secret db-user-a-b"),
+        ("fullnameOverride=my.db", "part of host names"),
+        ("serviceAccountName=own,serviceAccountAnnotations.a=b", "existing account"),
+        ("standbyOf.url=s3://b", "replicas=1"),
+        ("recovery.stopped=true", "one of db-0, db-1, db-2"),
+        ("backup.url=file:///backups", "extraVolumeMounts"),
         ("backup.url=/mnt/backups", "/backup/url"),
         ("backup.schedule=nightly", "/backup/schedule"),
         ("encryption.secret=My_Key", "/encryption/secret"),
@@ -121,31 +141,149 @@ def test_the_server_accepts_the_settings_and_the_certificates(tmp_path):
     run(os.environ["UNDERSTUDY_BIN"], "config", "check", tmp_path / "understudy.toml")
 
 
-def prepare(values):
-    """Runs the hook as before an installation, when it needs no cluster."""
-    [container] = pods(render(OWN_SECRET, values=values))["Job/db-prepare"]["spec"]["containers"]
-    env = {it["name"]: it["value"].replace("$$", "$") for it in container["env"] if "value" in it}
-    env["PATH"] = f"{os.path.dirname(os.environ['UNDERSTUDY_BIN'])}:{os.environ['PATH']}"
-    return run("sh", "-euc", *container["args"], env=env)
+@pytest.fixture
+def prepare(tmp_path_factory):
+    """Runs a hook with the files that it would get from the `installed` objects. It does not look for a cluster."""
+
+    def run_hook(objects, installed=None, job="prepare"):
+        pod = pods(objects)[f"Job/db-{job}"]
+        files = {name.removeprefix("understudy/"): text for name, text in pod["metadata"]["annotations"].items()}
+        for source in pod["spec"]["volumes"][-1]["projected"]["sources"]:
+            for field, kind in [("configMap", "ConfigMap"), ("secret", "Secret")]:
+                if field in source:
+                    data = (installed or {}).get(f"{kind}/{source[field]['name']}", {}).get("data", {})
+                    files |= {it["path"]: data[it["key"]] for it in source[field]["items"] if it["key"] in data}
+        files.pop("installed/members", None)
+
+        root = tmp_path_factory.mktemp("pod")
+        for path, text in files.items():
+            (root / path).parent.mkdir(parents=True, exist_ok=True)
+            (root / path).write_text(text)
+        arguments = [it.replace("/etc/understudy", str(root)) for it in pod["spec"]["containers"][0]["args"]]
+        run(os.environ["UNDERSTUDY_BIN"], *arguments)
+
+    return run_hook
 
 
-def test_an_upgrade_checks_the_settings_first():
-    valid = {"serverSettings": {"log_format": "json"}, "clusterSettings": {"sync_mode": "required"}}
-    assert "no errors" in prepare(valid | {"backup": {"url": "s3://bucket/db"}})
-    assert "no errors" in prepare({"backup": {"url": "s3://bucket/db"}, "encryption": {"secret": "key"}})
+def test_an_upgrade_checks_the_settings_first(prepare):
+    prepare(render(EVERYTHING, "serverSettings.log_format=json,clusterSettings.sync_mode=required"))
+    prepare(render(OWN_SECRET, "backup.url=az://container/db,encryption.secret=key"))
+    prepare(render(OWN_SECRET, STANDBY))
 
-    for wrong in [{"serverSettings": {"log_fromat": "json"}}, {"clusterSettings": {"sync_mode": "always"}}]:
+    for wrong in ["serverSettings.log_fromat=json", "clusterSettings.sync_mode=always"]:
+        objects = render(OWN_SECRET, wrong)
         with pytest.raises(CommandError, match=r"log_fromat|sync_mode"):
-            prepare(wrong)
+            prepare(objects)
 
 
-@pytest.mark.parametrize("script", ["prepare", "configure", "test"])
-def test_the_jobs_wait_for_slow_nodes(script):
+@pytest.mark.parametrize(
+    ("base", "change", "message", "allowing"),
+    [
+        (OPEN, "clusterDomain=other", "restore a backup", None),
+        (OPEN, STANDBY, "cannot become the standby", None),
+        (OPEN, "storage.size=20Gi", "statefulset db --cascade", "allowNewStorage"),
+        (f"{OPEN},replicas=2,witness.enabled=true", "witness.storageSize=2Gi", "db-witness", "allowNewStorage"),
+        ("auth.enabled=false", "replicas=3", "Secret db-ca", "allowNewSecrets"),
+        (OWN_SECRET, "replicas=3", "Secret db-user-admin", "allowNewSecrets"),
+    ],
+)
+def test_the_guards_hold_without_lookup_and_refuse_no_rollback(prepare, base, change, message, allowing):
+    installed = render(base)
+    changed = render(base, change)
+    with pytest.raises(CommandError, match=message):
+        prepare(changed, installed)
+
+    prepare(changed, installed, job="rollback")
+    if allowing:
+        prepare(render(base, change, f"upgrade.{allowing}=true"), installed)
+
+
+def test_an_upgrade_knows_whether_it_restarts_pods():
+    def restart(change):
+        return wanted(render(OPEN, change), "prepare")["rollout"].get("restart")
+
+    installed = render(OPEN)["ConfigMap/db"]["data"]["pod-checksum"]
+    assert restart("replicas=5,clusterSettings.sync_mode=required")["value"] == installed
+    assert restart("image.tag=next")["value"] != installed
+    assert restart("replicas=2,witness.enabled=true")["order"] == ["db-1", "db-0"]
+    assert restart("upgrade.allowOutage=true") is None
+
+
+def test_the_jobs_need_no_shell_and_wait_for_slow_nodes():
     """Without --timeout, a command gives up after a second, which a Job with its small share of the CPU may need."""
-    lines = (CHART / f"scripts/{script}.sh").read_text().splitlines()
-    calls = [line for line in lines if "understudy " in line and "config check" not in line]
-    assert calls
-    assert [call for call in calls if "--timeout" not in call] == []
+    specs = [pod["spec"] for name, pod in pods(render(OPEN)).items() if name != "StatefulSet/db"]
+    assert specs
+    for spec in specs:
+        for container in spec["containers"] + spec.get("initContainers", []):
+            assert "command" not in container
+            assert any(it.startswith("--timeout=") for it in container["args"])
+
+
+def test_users_come_from_an_ordinary_job_whose_name_changes_with_it():
+    objects = render(OWN_SECRET, "auth.users.app_user.roles={readwrite}")
+    [job] = [name for name, it in objects.items() if it["kind"] == "Job" and "annotations" not in it["metadata"]]
+    assert job not in render(OWN_SECRET)
+    assert wanted(objects, "admit")["users"]["app_user"]["roles"] == ["readwrite"]
+    assert base64.b64decode(objects["Secret/db-user-app-user"]["data"]["username"]) == b"app_user"
+
+
+def test_the_values_of_a_namespace_reach_every_pod():
+    given = "resources.limits.cpu=2,witness.resources.limits.cpu=2,serviceAccountName=own,affinity.nodeAffinity.a=b"
+    objects = render(EVERYTHING, given) | render(EVERYTHING, given, STOPPED)
+    assert "ServiceAccount/db" not in objects
+    for pod in pods(objects).values():
+        assert pod["metadata"]["labels"]["a"] == "b"
+        assert pod["metadata"]["annotations"]["a"] == "b"
+        assert pod["spec"]["serviceAccountName"] == "own"
+        assert pod["spec"]["affinity"]["nodeAffinity"] == {"a": "b"}
+        assert pod["spec"]["containers"][0]["resources"]["limits"]["cpu"] == 2
+
+
+def test_the_jobs_can_differ_from_the_servers():
+    objects = render(OPEN, "podLabels.mesh=in,jobs.podLabels.mesh=out,jobs.resources.limits.memory=1Gi")
+    assert selected(objects, {"mesh": "in"}) == {"StatefulSet/db"}
+    assert pods(objects)["Job/db-prepare"]["spec"]["containers"][0]["resources"]["limits"] == {"memory": "1Gi"}
+
+
+def test_an_affinity_does_not_replace_the_spreading():
+    field = "requiredDuringSchedulingIgnoredDuringExecution"
+    pod = server(f"spread.hosts=required,affinity.podAntiAffinity.{field}[0].topologyKey=rack")
+    terms = pod["spec"]["affinity"]["podAntiAffinity"][field]
+    assert [term["topologyKey"] for term in terms] == ["rack", "kubernetes.io/hostname"]
+
+
+def test_a_recovery_reaches_the_repository_as_a_server_does():
+    values = {
+        "backup": {"url": "file:///backups"},
+        "extraEnvFrom": [{"secretRef": {"name": "cloud"}}],
+        "extraVolumes": [{"name": "backups", "persistentVolumeClaim": {"claimName": "shared"}}],
+        "extraVolumeMounts": [{"name": "backups", "mountPath": "/backups"}],
+    }
+    objects = render(OPEN, STOPPED, values=values)
+    assert objects["StatefulSet/db"]["spec"]["replicas"] == 0
+    for name in ("StatefulSet/db", "Pod/db-1-recovery"):
+        spec = pods(objects)[name]["spec"]
+        assert values["extraVolumes"][0] in spec["volumes"]
+        assert values["extraVolumeMounts"][0] in spec["containers"][0]["volumeMounts"]
+        assert values["extraEnvFrom"] == spec["containers"][0]["envFrom"]
+
+
+@pytest.mark.parametrize(("override", "name"), [("nameOverride=kv", "db-kv"), ("fullnameOverride=kv", "kv")])
+def test_two_databases_of_one_release_share_nothing(override, name):
+    plain = render(EVERYTHING)
+    other = render(EVERYTHING, override)
+    assert not plain.keys() & other.keys()
+    assert not re.findall(r"\bdb-(?!kv)\w+", json.dumps(other))
+    assert selected(plain | other, other[f"Service/{name}"]["spec"]["selector"]) == {f"StatefulSet/{name}"}
+
+
+def test_the_values_of_the_last_release_suffice(tmp_path):
+    """With `helm upgrade --reuse-values`, the newer values have no defaults."""
+    released = re.findall(r"^values\.(\w+)", (DOCKER.parent / "released/chart.txt").read_text(), re.MULTILINE)
+    defaults = yaml.safe_load((CHART / "values.yaml").read_text())
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    (chart / "values.yaml").write_text(yaml.dump({name: it for name, it in defaults.items() if name in released}))
+    assert parse(run(HELM, "template", "db", chart, "--namespace=shop", f"--set={OPEN}")) == render(OPEN)
 
 
 def test_a_witness_counts_as_a_member_but_gets_no_clients():
@@ -185,7 +323,7 @@ def test_a_key_encrypts_the_repository_from_the_creation():
     server_settings, cluster_settings = objects["ConfigMap/db"]["data"]["understudy.toml"].split("[cluster]")
     assert 'archive_key_file = "/etc/understudy/archive/key.txt"' in server_settings
     assert 'archive_encryption = "on"' in cluster_settings
-    assert "archive_encryption=on" in pods(objects)["Job/db-configure"]["spec"]["containers"][0]["args"]
+    assert wanted(objects, "configure")["cluster"]["archive_encryption"] == "on"
 
     key = {"secret": {"name": "key", "items": [{"key": "key.txt", "path": "archive/key.txt"}]}}
     for name, pod in pods(objects).items():
@@ -204,7 +342,7 @@ def test_no_rollback_writes_a_password():
 
 
 def test_with_given_secrets_two_renderings_are_equal():
-    given = "tls.source=cert-manager,auth.adminSecret=admin"
+    given = "tls.source=cert-manager,auth.adminSecret=admin,auth.users.shop.roles={readwrite},auth.users.shop.secret=s"
     assert render(given) == render(given)
 
 
@@ -218,8 +356,9 @@ def test_the_alerts_see_only_this_release(tmp_path):
     assert "SUCCESS" in run("promtool", "check", "rules", tmp_path / "rules.yml")
 
 
-def test_the_values_in_the_manual_are_valid():
-    examples = re.findall(r"```yaml\n(.*?)```", (DOCKER.parent / "docs/operate/kubernetes.md").read_text(), re.DOTALL)
+@pytest.mark.parametrize("page", ["docs/operate/kubernetes.md", "docker/chart/README.md"])
+def test_the_values_in_the_manual_are_valid(prepare, page):
+    examples = re.findall(r"```yaml\n(.*?)```", (DOCKER.parent / page).read_text(), re.DOTALL)
     assert examples
     for example in examples:
-        assert "StatefulSet/db" in render(OWN_SECRET, values=yaml.safe_load(example))
+        prepare(render(OWN_SECRET, values=yaml.safe_load(example)))

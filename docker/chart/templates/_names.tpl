@@ -1,8 +1,12 @@
-{{/* Every object is named after the release, and every member after its pod. */}}
+{{/* The name of every object begins with this, and every member is named after its pod. */}}
+{{- define "understudy.name" -}}
+{{ .Values.fullnameOverride | default (list .Release.Name .Values.nameOverride | compact | join "-") }}
+{{- end }}
 
+{{/* Two databases in one release differ in one of the overrides, and so in their selectors. */}}
 {{- define "understudy.selector" -}}
-app.kubernetes.io/name: understudy
-app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/name: {{ .Values.nameOverride | default "understudy" | quote }}
+app.kubernetes.io/instance: {{ .Values.fullnameOverride | default .Release.Name | quote }}
 {{- end }}
 
 {{/* Selects the nodes with data and the witness, but no pod of a hook. */}}
@@ -14,7 +18,7 @@ understudy/member: "true"
 {{/* Takes the root and the suffix of the name. It ends with the labels, so more of them may follow. */}}
 {{- define "understudy.metadata" -}}
 {{- $root := first . -}}
-name: {{ print $root.Release.Name (last .) | quote }}
+name: {{ print (include "understudy.name" $root) (last .) | quote }}
 namespace: {{ $root.Release.Namespace | quote }}
 labels:
   {{- include "understudy.selector" $root | nindent 2 }}
@@ -28,13 +32,13 @@ labels:
 
 {{/* The headless Service. Each pod has a name below it. */}}
 {{- define "understudy.nodesHost" -}}
-{{ .Release.Name }}-nodes.{{ include "understudy.domain" . }}
+{{ include "understudy.name" . }}-nodes.{{ include "understudy.domain" . }}
 {{- end }}
 
 {{/* The names of the members, separated by spaces. */}}
 {{- define "understudy.members" -}}
-{{- range $number := until (int .Values.replicas) }}{{ if $number }} {{ end }}{{ $.Release.Name }}-{{ $number }}{{ end }}
-{{- if .Values.witness.enabled }} {{ .Release.Name }}-witness-0{{ end }}
+{{- range $number := until (int .Values.replicas) }}{{ if $number }} {{ end }}{{ include "understudy.name" $ }}-{{ $number }}{{ end }}
+{{- if .Values.witness.enabled }} {{ include "understudy.name" . }}-witness-0{{ end }}
 {{- end }}
 
 {{/* The DNS names of a certificate. They do not depend on the number of pods. */}}
@@ -44,7 +48,7 @@ labels:
 {{- range $service := list "" "-etcd" "-console" }}
 {{- $namespace := print "." $.Release.Namespace }}
 {{- range list "" $namespace (print $namespace ".svc") (print "." (include "understudy.domain" $)) }}
-- {{ print $.Release.Name $service . | quote }}
+- {{ print (include "understudy.name" $) $service . | quote }}
 {{- end }}
 {{- end }}
 {{- range .Values.tls.extraHosts }}
@@ -53,12 +57,12 @@ labels:
 {{- end }}
 
 {{- define "understudy.memberSecret" -}}
-{{ .Values.tls.memberSecret | default (print .Release.Name "-tls") }}
+{{ .Values.tls.memberSecret | default (print (include "understudy.name" .) "-tls") }}
 {{- end }}
 
 {{/* Empty if the ports of clients show the certificate of the members. */}}
 {{- define "understudy.publicSecret" -}}
-{{ if .Values.tls.publicIssuerRef }}{{ .Release.Name }}-public-tls{{ else }}{{ .Values.tls.publicSecret }}{{ end }}
+{{ if .Values.tls.publicIssuerRef }}{{ include "understudy.name" . }}-public-tls{{ else }}{{ .Values.tls.publicSecret }}{{ end }}
 {{- end }}
 
 {{/* The Secret whose ca.crt clients trust. */}}
@@ -67,14 +71,25 @@ labels:
 {{- end }}
 
 {{- define "understudy.adminSecret" -}}
-{{ .Values.auth.adminSecret | default (print .Release.Name "-user-admin") }}
+{{ (include "understudy.users" . | fromYaml).admin.secret }}
 {{- end }}
 
-{{/* The users besides the admin, in the form of auth.users. */}}
+{{/* All users, each with `roles` and `secret`. If the chart makes the Secret, `suffix` is the end of its name. */}}
 {{- define "understudy.users" -}}
-{{- $users := deepCopy (.Values.auth.users | default dict) }}
-{{- if and .Values.auth.enabled .Values.monitoring.serviceMonitor }}
+{{- $users := dict }}
+{{- if .Values.auth.enabled }}
+{{- $users = deepCopy (.Values.auth.users | default dict) }}
+{{- $_ := set $users "admin" (dict "roles" (list "admin") "secret" .Values.auth.adminSecret) }}
+{{- if .Values.monitoring.serviceMonitor }}
 {{- $users = merge $users (dict "prometheus" (dict "roles" (list "monitor"))) }}
+{{- end }}
+{{- end }}
+
+{{- range $name, $user := $users }}
+{{- if not $user.secret }}
+{{- $_ := set $user "suffix" (print "-user-" (regexReplaceAll "[_.@]" $name "-")) }}
+{{- $_ = set $user "secret" (print (include "understudy.name" $) $user.suffix) }}
+{{- end }}
 {{- end }}
 {{- toYaml $users }}
 {{- end }}

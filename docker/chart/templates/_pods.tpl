@@ -57,43 +57,51 @@ securityContext:
 {{- end }}
 {{- end }}
 
-{{/* The spec of a pod that runs a file of scripts/. Takes root, script and env, and optionally args, files and optionalSecrets. */}}
-{{- define "understudy.scriptPod" -}}
-{{- $root := .root }}
-{{- $endpoints := list }}
-{{- range include "understudy.members" $root | splitList " " }}
-{{- $endpoints = append $endpoints (printf "%s.%s:7400" . (include "understudy.nodesHost" $root)) }}
-{{- end -}}
+{{/* The labels and annotations of a pod that is no server. Takes the root, and annotations of the chart. */}}
+{{- define "understudy.toolMetadata" -}}
+{{- $values := (first .).Values }}
+{{- $selector := include "understudy.selector" (first .) | fromYaml -}}
+labels: {{ merge $selector (($values.jobs).podLabels | default dict) ($values.podLabels | default dict) | toJson }}
+annotations:
+  {{- merge (last .) (($values.jobs).podAnnotations | default dict) ($values.podAnnotations | default dict) | toYaml | nindent 2 }}
+{{- end }}
+
+{{/* The spec of a pod that calls the cluster, without containers. Takes root, and optionally files and optionalSecrets. */}}
+{{- define "understudy.clientPod" -}}
 restartPolicy: Never
-{{ include "understudy.pod" $root }}
-containers:
-  - name: {{ .script }}
-    {{- include "understudy.container" $root | nindent 4 }}
-    command: [tini, -g, --, sh, -euc]
-    args:
-      - |
-        {{- $root.Files.Get (printf "scripts/%s.sh" .script) | trim | nindent 8 }}
-      - {{ .script }}
-      {{- range .args }}
-      - {{ replace "$" "$$" . | quote }}
-      {{- end }}
-    env:
-      - {name: UNDERSTUDY_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
-      - {name: MEMBERS, value: {{ include "understudy.members" $root | quote }}}
-      {{- include "understudy.adminEnv" $root | nindent 6 }}
-      {{- .env | nindent 6 }}
-    resources:
-      requests: {cpu: 10m, memory: 32Mi}
-      limits: {memory: 256Mi}
-    {{- if $root.Values.tls.enabled }}
-    volumeMounts:
-      - {name: config, mountPath: /etc/understudy, readOnly: true}
+{{ include "understudy.pod" .root }}
+{{- /* The chart's own account may not exist before a hook. */}}
+{{- with .root.Values.serviceAccountName }}
+serviceAccountName: {{ quote . }}
+{{- end }}
+{{- with (.root.Values.affinity).nodeAffinity }}
+affinity: {nodeAffinity: {{ toJson . }}}
+{{- end }}
+{{- $admin := include "understudy.adminFiles" (list .root (.optionalSecrets | default false)) }}
 volumes:
   - name: config
     projected:
       defaultMode: 0440
       sources:
-        {{- include "understudy.adminFiles" (list $root (.optionalSecrets | default false)) | nindent 8 }}
-        {{- .files | default "" | nindent 8 }}
-    {{- end }}
+        {{- print $admin "\n" (.files | default "") | trim | default "[]" | nindent 8 }}
+{{- end }}
+
+{{/* A container of such a pod. Takes the root, and then the arguments of the command line. */}}
+{{- define "understudy.command" -}}
+{{- $root := first . }}
+{{- $endpoints := list }}
+{{- range include "understudy.members" $root | splitList " " }}
+{{- $endpoints = append $endpoints (printf "%s.%s:7400" . (include "understudy.nodesHost" $root)) }}
+{{- end }}
+{{- $limits := set (pick $root.Values.resources.limits "cpu") "memory" "256Mi" }}
+{{- $resources := dict "requests" (dict "cpu" "10m" "memory" "32Mi") "limits" $limits -}}
+- name: {{ index . 1 }}
+  {{- include "understudy.container" $root | nindent 2 }}
+  args: {{ rest . | toJson }}
+  env:
+    - {name: UNDERSTUDY_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
+    {{- include "understudy.adminEnv" $root | nindent 4 }}
+  resources: {{ mergeOverwrite $resources (($root.Values.jobs).resources | default dict) | toJson }}
+  volumeMounts:
+    - {name: config, mountPath: /etc/understudy, readOnly: true}
 {{- end }}

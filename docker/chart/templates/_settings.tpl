@@ -1,7 +1,14 @@
 {{/* The server settings that all pods share, and whose change restarts them. */}}
 {{- define "understudy.serverSettings" -}}
 {{- $defaults := dict "auto_replace" true "allow_shell_commands" false "creation_wait" "5s" }}
-{{- mergeOverwrite $defaults (.Values.serverSettings | default dict) (include "understudy.fixedSettings" . | fromYaml) | toYaml }}
+{{- $settings := mergeOverwrite $defaults (.Values.serverSettings | default dict) (include "understudy.fixedSettings" . | fromYaml) }}
+{{- if (.Values.standbyOf).url }}
+{{- $settings = set (omit $settings "auto_join" "auto_replace" "creation_wait") "standby_of" .Values.standbyOf.url }}
+{{- with .Values.standbyOf.systemId }}
+{{- $_ := set $settings "system_id" . }}
+{{- end }}
+{{- end }}
+{{- toYaml $settings }}
 {{- end }}
 
 {{- define "understudy.fixedSettings" -}}
@@ -32,7 +39,7 @@ archive_key_file: /etc/understudy/archive/key.txt
 {{- end }}
 {{- end }}
 
-{{/* `helm upgrade --reuse-values` from an older chart has no `encryption`. */}}
+{{/* `helm upgrade --reuse-values` from an older chart lacks the newer values, so the templates read those in parentheses. */}}
 {{- define "understudy.encryptionSecret" -}}
 {{ (.Values.encryption).secret | default "" }}
 {{- end }}
@@ -61,12 +68,14 @@ archive_key_file: /etc/understudy/archive/key.txt
 {{- end }}
 {{- end }}
 
-{{/* The settings for `config check` in a hook, which has no certificates. Four lines stand for the arguments of a pod. */}}
+{{/* The settings that a hook checks. It has no certificates. Four lines stand for the arguments of a pod. */}}
 {{- define "understudy.settingsToCheck" -}}
 {{- $settings := include "understudy.serverSettings" . | fromYaml }}
 {{- $settings = omit $settings "tls_cert" "tls_key" "tls_member_ca" "tls_public_cert" "tls_public_key" "tls_ca" }}
 {{- include "understudy.toml" (toYaml $settings) | trim }}
+{{- if not (.Values.standbyOf).url }}
 initial_cluster = "pod=localhost:7500"
+{{- end }}
 advertise = "localhost:7400"
 etcd_listen = "0.0.0.0:2379"
 memory = {{ include "understudy.memory" .Values.resources | quote }}

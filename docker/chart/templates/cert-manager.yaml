@@ -20,9 +20,9 @@ kind: Certificate
 metadata:
   {{- include "understudy.metadata" (list . "-ca") | nindent 2 }}
 spec:
-  secretName: {{ .Release.Name }}-ca
-  issuerRef: {name: {{ .Release.Name }}-self-signed}
-  commonName: {{ .Release.Name }} members
+  secretName: {{ include "understudy.name" . }}-ca
+  issuerRef: {name: {{ include "understudy.name" . }}-self-signed}
+  commonName: {{ include "understudy.name" . }} members
   isCA: true
   duration: 87600h
   # With the same key, the certificates from before and after a renewal accept each other.
@@ -33,7 +33,7 @@ kind: Issuer
 metadata:
   {{- include "understudy.metadata" (list . "-members") | nindent 2 }}
 spec:
-  ca: {secretName: {{ .Release.Name }}-ca}
+  ca: {secretName: {{ include "understudy.name" . }}-ca}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
@@ -41,8 +41,8 @@ metadata:
   {{- include "understudy.metadata" (list . "-tls") | nindent 2 }}
 spec:
   secretName: {{ include "understudy.memberSecret" . }}
-  issuerRef: {name: {{ .Release.Name }}-members}
-  commonName: {{ .Release.Name }} member
+  issuerRef: {name: {{ include "understudy.name" . }}-members}
+  commonName: {{ include "understudy.name" . }} member
   usages: [digital signature, server auth, client auth]
   {{- include "understudy.certificateSpec" . | nindent 2 }}
 {{- end }}
@@ -56,7 +56,7 @@ metadata:
 spec:
   secretName: {{ include "understudy.publicSecret" . }}
   issuerRef: {{ toJson .Values.tls.publicIssuerRef }}
-  commonName: {{ quote .Release.Name }}
+  commonName: {{ include "understudy.name" . | quote }}
   usages: [digital signature, server auth]
   {{- include "understudy.certificateSpec" . | nindent 2 }}
 {{- end }}

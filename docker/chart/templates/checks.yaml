@@ -1,6 +1,7 @@
 {{- /* Refuses combinations of values. The schema checks each value alone, and could not say what to do about these. */}}
-{{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" .Release.Name) }}
-{{- fail "the name of the release becomes part of host names: begin it with a letter, and use no dot and at most 40 characters" }}
+{{- $name := include "understudy.name" . }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" $name) }}
+{{- fail (printf "%s becomes part of host names: begin the release or fullnameOverride with a letter, and use no dot and at most 40 characters" $name) }}
 {{- end }}
 
 {{- with .Values }}
@@ -14,11 +15,22 @@
 {{- if and .auth.enabled (not .tls.enabled) }}
 {{- fail "without TLS, anybody can bypass users through the peer port: set tls.enabled=true, or auth.enabled=false" }}
 {{- end }}
-{{- if and (or .auth.users .auth.adminSecret) (not .auth.enabled) }}
-{{- fail "auth.users and auth.adminSecret need auth.enabled=true" }}
+{{- if and (or .auth.users .auth.roles .auth.adminSecret) (not .auth.enabled) }}
+{{- fail "auth.users, auth.roles and auth.adminSecret need auth.enabled=true" }}
 {{- end }}
 {{- if hasKey .auth.users "admin" }}
 {{- fail "the user admin always exists: remove it from auth.users, and give its password with auth.adminSecret" }}
+{{- end }}
+{{- $owners := dict }}
+{{- range $user, $it := include "understudy.users" $ | fromYaml }}
+{{- if and $it.suffix (hasKey $owners $it.secret) }}
+{{- fail (printf "the users %s and %s would share the Secret %s: give one of them a `secret`" (get $owners $it.secret) $user $it.secret) }}
+{{- else if $it.suffix }}
+{{- $_ := set $owners $it.secret $user }}
+{{- end }}
+{{- end }}
+{{- if and .serviceAccountName .serviceAccountAnnotations }}
+{{- fail "the chart does not change an existing account: set only one of serviceAccountName and serviceAccountAnnotations" }}
 {{- end }}
 
 {{- if ne (eq .tls.source "secret") (not (empty .tls.memberSecret)) }}
@@ -37,12 +49,29 @@
 {{- if and .restore.toTime .restore.toName }}
 {{- fail "set only one of restore.toTime and restore.toName" }}
 {{- end }}
+{{- range list .backup.url .restore.url (.standbyOf).url | compact }}
+{{- if and (hasPrefix "file:" .) (not $.Values.extraVolumeMounts) }}
+{{- fail (printf "%s must be on a volume that all pods share: add it to extraVolumes and extraVolumeMounts" .) }}
+{{- end }}
+{{- end }}
+
+{{- if and (.standbyOf).systemId (not (.standbyOf).url) }}
+{{- fail "standbyOf.systemId needs standbyOf.url" }}
+{{- end }}
+{{- if and (.standbyOf).url (or (ne (int .replicas) 1) .restore.url (.recovery).survivor) }}
+{{- fail "the standby of an archive is one server: set replicas=1, and neither restore nor recovery" }}
+{{- end }}
+{{- $withData := without (include "understudy.members" $ | splitList " ") (print $name "-witness-0") }}
+{{- if and (or (.recovery).stopped (.recovery).survivor) (not (has .recovery.survivor $withData)) }}
+{{- fail (printf "set recovery.survivor to one of %s" (join ", " $withData)) }}
+{{- end }}
+
 {{- if and .monitoring.alerts (not .monitoring.serviceMonitor) }}
 {{- fail "the alerts select the metrics of the ServiceMonitor: set monitoring.serviceMonitor=true" }}
 {{- end }}
 
 {{- $perPod := list "name" "advertise" "peer_advertise" "etcd_listen" "memory" "witness" }}
-{{- $creation := list "initial_cluster" "join" "restore_from" "system_id" "restore_to_time" "restore_to_name" }}
+{{- $creation := list "initial_cluster" "join" "standby_of" "restore_from" "system_id" "restore_to_time" "restore_to_name" }}
 {{- range concat $perPod $creation (include "understudy.fixedSettings" $ | fromYaml | keys) }}
 {{- if hasKey $.Values.serverSettings . }}
 {{- fail (printf "the chart derives %s from other values: remove it from serverSettings" .) }}
@@ -55,13 +84,19 @@
 {{- end }}
 {{- end }}
 
-{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace .Release.Name | dig "data" "permanent-values" "" }}
-{{- if and $installed (ne $installed (include "understudy.permanentValues" .)) }}
-{{- fail (printf "an upgrade must keep %s; to change them, restore a backup as a new release" $installed) }}
+{{- /* The Job `prepare` has the same guards, for tools in which `lookup` finds nothing. */}}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" dict }}
+{{- range $key, $guard := include "understudy.keptValues" . | fromYaml }}
+{{- if ne (dig $key $guard.value $installed) $guard.value }}
+{{- fail (printf "an upgrade must keep %s; %s" (get $installed $key) $guard.advice) }}
+{{- end }}
 {{- end }}
 
-{{- /* Kubernetes would refuse this too, but only after a hook has changed the members. */}}
-{{- $installed = lookup "v1" "ConfigMap" .Release.Namespace .Release.Name | dig "data" "storage" "" }}
-{{- if and $installed (lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name) (ne $installed (toJson .Values.storage)) }}
-{{- fail (printf "a StatefulSet must keep its storage, %s; to enlarge the volumes, edit their PersistentVolumeClaims" $installed) }}
+{{- if and .Release.IsUpgrade (not $installed.members) }}
+{{- range (lookup "v1" "ConfigMap" .Release.Namespace "").items }}
+{{- $isOfRelease := eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" .) $.Release.Name }}
+{{- if and $isOfRelease (dig "data" "permanent-values" "" .) (eq (dig "data" "chart" "understudy" .) $.Chart.Name) }}
+{{- fail (printf "renaming %s to %s would start an empty cluster: keep nameOverride and fullnameOverride" .metadata.name $name) }}
+{{- end }}
+{{- end }}
 {{- end }}

@@ -1,5 +1,6 @@
 {{- $peers := list }}
-{{- range include "understudy.members" . | splitList " " }}
+{{- /* A recovered survivor creates its cluster alone, and the others join it. */}}
+{{- range (.Values.recovery).survivor | default (include "understudy.members" .) | splitList " " }}
 {{- $peers = append $peers (printf "%s=%s.%s:7500" . . (include "understudy.nodesHost" $)) }}
 {{- end -}}
 apiVersion: v1
@@ -8,7 +9,9 @@ metadata:
   {{- include "understudy.metadata" (list . "") | nindent 2 }}
 data:
   # Only an empty node needs this list. It is not in the template of the pods, so scaling restarts nobody.
+  {{- if not (.Values.standbyOf).url }}
   peers: {{ join "," $peers | quote }}
+  {{- end }}
   understudy.toml: |
     {{- include "understudy.toml" (include "understudy.serverSettings" .) | trim | nindent 4 }}
     {{- with .Values.restore }}
@@ -30,3 +33,8 @@ data:
   cluster-settings: {{ include "understudy.clusterSettingNames" . | quote }}
   permanent-values: {{ include "understudy.permanentValues" . | quote }}
   storage: {{ toJson .Values.storage | quote }}
+  {{- if .Values.witness.enabled }}
+  witness-storage: {{ quote .Values.witness.storageSize }}
+  {{- end }}
+  pod-checksum: {{ include "understudy.podChecksum" . | quote }}
+  chart: {{ quote .Chart.Name }}

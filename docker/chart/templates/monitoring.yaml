@@ -6,25 +6,25 @@ metadata:
   {{- include "understudy.metadata" (list . "") | nindent 2 }}
     {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  jobLabel: app.kubernetes.io/name
   selector:
     matchLabels:
       {{- include "understudy.memberSelector" . | nindent 6 }}
   endpoints:
     - port: http
       interval: 15s
-      # The address of a pod changes with each restart.
       relabelings:
+        - {action: replace, replacement: understudy, targetLabel: job}
+        # The address of a pod changes with each restart.
         - {action: replace, sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
       {{- if .Values.tls.enabled }}
       scheme: https
       tlsConfig:
-        serverName: {{ .Release.Name }}.{{ include "understudy.domain" . }}
+        serverName: {{ include "understudy.name" . }}.{{ include "understudy.domain" . }}
         ca:
           secret: {name: {{ include "understudy.trustSecret" . }}, key: ca.crt}
       {{- end }}
       {{- if .Values.auth.enabled }}
-      {{- $secret := (include "understudy.users" . | fromYaml).prometheus.secret | default (print .Release.Name "-user-prometheus") }}
+      {{- $secret := (include "understudy.users" . | fromYaml).prometheus.secret }}
       basicAuth:
         username: {name: {{ $secret }}, key: username}
         password: {name: {{ $secret }}, key: password}
@@ -33,7 +33,7 @@ spec:
 
 {{- if .Values.monitoring.alerts }}
 {{- /* Each metric is narrowed to this release. Otherwise a healthy cluster would hide the outage of another one. */}}
-{{- $service := print .Release.Name "-nodes" }}
+{{- $service := print (include "understudy.name" .) "-nodes" }}
 {{- $narrowed := printf "${1}{namespace=%q,service=%q,${3}}" .Release.Namespace $service }}
 {{- $alerts := .Files.Get "alerts.yml" | fromYaml }}
 {{- range $alerts.groups }}

@@ -1,4 +1,5 @@
-# It has no permissions in Kubernetes. Its annotations can give the servers an identity for S3.
+{{- if not .Values.serviceAccountName -}}
+# It has no permissions in Kubernetes. Its annotations can give the servers an identity in a cloud.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -7,3 +8,4 @@ metadata:
   annotations: {{ toJson . }}
   {{- end }}
 automountServiceAccountToken: false
+{{- end }}

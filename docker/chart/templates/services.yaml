@@ -25,6 +25,10 @@ metadata:
   {{- end }}
 spec:
   type: {{ $service.type }}
+  {{- if eq $name "console" }}
+  # Without a majority no pod is ready, and the console shows why.
+  publishNotReadyAddresses: true
+  {{- end }}
   selector:
     {{- include "understudy.selector" $ | nindent 4 }}
     app.kubernetes.io/component: data
