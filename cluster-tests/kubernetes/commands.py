@@ -9,6 +9,8 @@ from typing import Any, TypeVar
 
 DOCKER = Path(__file__).resolve().parents[2] / "docker"
 CHART = DOCKER / "chart"
+# The directory of the box with the server and the chart of the last release.
+RELEASED = "released"
 WAIT_SECONDS_MAX = 300
 
 T = TypeVar("T")
@@ -24,6 +26,15 @@ def run(*command: str | Path, stdin: str = "", env: dict[str, str] | None = None
     if done.returncode != 0:
         raise CommandError(f"{' '.join(map(str, command))} exited with {done.returncode}:\n{done.stdout}{done.stderr}")
     return done.stdout
+
+
+def refusal(action: Callable[[], object]) -> str:
+    """Returns the error of a command that must fail."""
+    try:
+        action()
+    except CommandError as error:
+        return str(error)
+    raise AssertionError("a command that must fail has succeeded")
 
 
 def start(*command: str, log: str = "", env: dict[str, str] | None = None) -> subprocess.Popen[bytes]:

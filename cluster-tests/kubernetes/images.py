@@ -18,14 +18,17 @@ NEXT_TAG = "next"
 def load() -> None:
     """Gives containerd the image of the sandboxes, and the server's image under two tags."""
     assemble([SANDBOX], ["tini", "sleep"], {"Entrypoint": ["tini", "--", "sleep", "infinity"]})
+    load_server(["dev", NEXT_TAG], ["understudy"])
 
+
+def load_server(tags: list[str], binaries: list[str]) -> None:
     instructions = dict(re.findall(r"^(ENTRYPOINT|USER|WORKDIR) (.*)", runtime_stage(), re.MULTILINE))
     config = {
         "Entrypoint": json.loads(instructions["ENTRYPOINT"]),
         "User": instructions["USER"],
         "WorkingDir": instructions["WORKDIR"],
     }
-    assemble(["understudy:dev", f"understudy:{NEXT_TAG}"], ["understudy", "tini", "sh", "grep", "sleep"], config)
+    assemble([f"understudy:{tag}" for tag in tags], [*binaries, "tini", "sleep"], config)
 
 
 def runtime_stage() -> str:
@@ -37,7 +40,7 @@ def assemble(tags: list[str], binaries: list[str], config: dict[str, Any]) -> No
     for name in binaries:
         path = shutil.which(name)
         assert path, f"{name} is not in PATH"
-        files[f"/bin/{name}"] = path
+        files[f"/bin/{Path(name).name}"] = path
         files.update({library: library for library in re.findall(r"(/\S+) \(0x", run("ldd", path))})
     certificates = "/etc/ssl/certs/ca-certificates.crt"
     files[certificates] = certificates

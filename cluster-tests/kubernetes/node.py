@@ -13,7 +13,7 @@ ADDRESS = "10.244.0.1"
 PODS = "10.244.0.0/24"
 SERVICES = "10.96.0.0/24"
 KUBECONFIG = "--kubeconfig=.kube/config"
-VOLUMES = 24
+VOLUMES = 48
 
 
 class Store:
@@ -200,12 +200,22 @@ def start_dns(ttl_seconds: int) -> None:
 def create_volumes() -> None:
     """Local volumes honour fsGroup, unlike those of the type hostPath. Each is used once."""
     any_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
+    storage_class = {
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "StorageClass",
+        "metadata": {"name": "local", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
+        "provisioner": "kubernetes.io/no-provisioner",
+        "allowVolumeExpansion": True,
+    }
+    kubectl("create", "--filename=-", stdin=json.dumps(storage_class))
+
     volumes = []
     for number in range(VOLUMES):
         path = Path(f"/var/lib/volumes/volume-{number}")
         (path / "lost+found").mkdir(mode=0o700, parents=True)
         spec = {
-            "capacity": {"storage": "10Gi"},
+            "storageClassName": "local",
+            "capacity": {"storage": "20Gi"},
             "accessModes": ["ReadWriteOnce"],
             "local": {"path": str(path)},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [any_node]}},

@@ -1,21 +1,27 @@
-"""A release of the chart. Only Helm and kubectl change it; the command line of Understudy only reads."""
+"""A release of the chart."""
 
 import base64
 import contextlib
 import json
 import os
+import ssl
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
-from commands import CHART, WAIT_SECONDS_MAX, CommandError, get, kubectl, run, until
+from commands import CHART, WAIT_SECONDS_MAX, CommandError, get, kubectl, refusal, run, until
 
-WAIT = ["--wait", f"--timeout={2 * WAIT_SECONDS_MAX}s"]
+TIMEOUT = f"--timeout={2 * WAIT_SECONDS_MAX}s"
+WAIT = ["--wait", TIMEOUT]
+
+Values = dict[str, Any]
 
 
 class Release:
-    def __init__(self, name: str, values: dict[str, Any]) -> None:
+    def __init__(self, name: str, values: Values, chart: Path = CHART) -> None:
         self.name = name
         self.values = values
+        self.chart = chart
         self.endpoint = f"{name}.default.svc.cluster.local:7400"
         self.selector = f"--selector=app.kubernetes.io/instance={name},understudy/member"
         self.ca = Path(f"{name}-ca.crt")
@@ -41,8 +47,41 @@ class Release:
         run("helm", "uninstall", self.name, *WAIT)
         until("the end of the pods", lambda: not self.pods())
 
-    def helm(self, action: str) -> None:
-        run("helm", action, self.name, CHART, "--values=-", *WAIT, stdin=json.dumps(self.values))
+    def helm(self, action: str, wait: bool = True) -> None:
+        flags = WAIT if wait else [TIMEOUT]
+        run("helm", action, self.name, self.chart, "--values=-", *flags, stdin=json.dumps(self.values))
+
+    def refused(self, action: str, **values: Any) -> str:
+        """Returns the error of Helm, with the log of the hook that has failed. The values stay as they are."""
+        error = refusal(lambda: Release(self.name, self.values | values).helm(action))
+        for job in (f"{self.name}-prepare", f"{self.name}-configure"):
+            if job in error:
+                error += kubectl("logs", f"job/{job}")
+        return error
+
+    def take_down(self, number: int) -> None:
+        """The server stays down until its pod is replaced."""
+        pod = f"{self.name}-{number}"
+        kubectl("set", "image", f"pod/{pod}", "understudy=understudy:missing")
+        until(f"the end of {pod}", lambda: "running" not in self.pods()[pod]["status"]["containerStatuses"][0]["state"])
+
+    def delete_volume(self, pod: str) -> None:
+        old_id = self.node_ids()[pod]
+        kubectl("delete", f"pvc/data-{pod}", f"pod/{pod}")
+        until(f"a new node id for {pod}", lambda: self.node_ids().get(pod, old_id) != old_id)
+
+    def inside(self, *command: str, pod: str = "0") -> str:
+        """Runs the command line in a pod, which needs no Service."""
+        return kubectl("exec", f"{self.name}-{pod}", "--", "understudy", "--timeout=1min", *command)
+
+    def setting(self, name: str) -> str:
+        return self.ask("config", "get", name).strip()
+
+    def fetch(self, service: str, port: int, path: str) -> str:
+        tls = ssl.create_default_context(cafile=self.ca)
+        url = f"https://{self.name}-{service}.default.svc.cluster.local:{port}{path}"
+        with urlopen(url, context=tls, timeout=30) as answer:
+            return str(answer.read().decode())
 
     def secret(self, suffix: str, key: str) -> str:
         return base64.b64decode(get(f"secret/{self.name}-{suffix}")["data"][key]).decode()

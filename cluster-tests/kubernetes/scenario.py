@@ -3,17 +3,18 @@
 import json
 import os
 import secrets
-import ssl
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.request import urlopen
 
 import images
+import installations
 import node
+import repairs
+import upgrades
 from commands import kubectl, run, start, until
-from release import Release, evict, keep_logs
+from release import Release, Values, evict, keep_logs
 from writer import USER, Writer, check_writes, longest_gap_seconds
 
 REPOSITORY = "s3://backups/db"
@@ -23,7 +24,8 @@ class Scenario:
     def __init__(self, store: node.Store) -> None:
         began = time.monotonic()
         self.store = store
-        self.common_values = {
+        self.common_values: Values = {
+            "image": {"pullPolicy": "Never"},
             "auth": {"users": {USER: {"roles": ["readwrite"]}, "reports": {"roles": ["readonly"]}}},
             "resources": {"limits": {"memory": "1Gi"}},
             "s3": start_minio(),
@@ -33,9 +35,10 @@ class Scenario:
         self.writer = Writer(self.release)
 
         assert self.release.status()["access_enabled"]
-        run("helm", "test", "db")
+        test = start("helm", "test", "db", "--logs")
         self.follow_notes()
         self.check_services()
+        assert test.wait() == 0, Path("helm.log").read_text()
         print(f"the chart is installed and tested after {time.monotonic() - began:.0f} s")
 
     def follow_notes(self) -> None:
@@ -45,16 +48,11 @@ class Scenario:
         assert self.release.ask("get", "greeting") == "hello"
 
     def check_services(self) -> None:
-        tls = ssl.create_default_context(cafile=self.release.ca)
-        for service, rest, expected in [
-            ("etcd", "2379/version", b"etcdserver"),
-            ("console", "7480/console/", b"<html"),
-        ]:
-            with urlopen(f"https://db-{service}.default.svc.cluster.local:{rest}", context=tls, timeout=30) as answer:
-                assert expected in answer.read()
+        assert "etcdserver" in self.release.fetch("etcd", 2379, "/version")
+        assert "<html" in self.release.fetch("console", 7480, "/console/")
 
     def run(self, names: list[str]) -> None:
-        print(f"{'step':<22} planned  seconds  acknowledged  failed  longest gap")
+        print(f"{'step':<24} planned  seconds  acknowledged  failed  longest gap")
         errors = {name: self.run_step(name) for name in names}
         unexpected = {name: failed[0] for name, failed in errors.items() if failed and STEPS[name].is_planned}
         assert not unexpected, f"writes have failed in planned steps: {unexpected}"
@@ -75,7 +73,7 @@ class Scenario:
         during = writes[first.number :]
         errors = [write.error for write in during if write.error]
         print(
-            f"{name:<22} {'yes' if step.is_planned else 'no':<7} {during[-1].seconds - first.seconds:8.0f}"
+            f"{name:<24} {'yes' if step.is_planned else 'no':<7} {during[-1].seconds - first.seconds:8.0f}"
             f" {len(during) - len(errors):13} {len(errors):7} {longest_gap_seconds(during):10.2f} s"
         )
         if self.release is not release:
@@ -102,7 +100,7 @@ class Scenario:
 
     def upgrade(self) -> None:
         certificate = self.release.secret("tls", "tls.crt")
-        self.release.upgrade(image={"tag": images.NEXT_TAG})
+        self.release.upgrade(image=self.release.values["image"] | {"tag": images.NEXT_TAG})
 
         assert self.release.secret("tls", "tls.crt") == certificate
         for name, pod in self.release.pods().items():
@@ -113,13 +111,13 @@ class Scenario:
         self.release.upgrade(clusterSettings={"sync_mode": "required"}, tls={"extraHosts": ["db.example"]})
         assert "DNS:db.example" in run("openssl", "x509", "-text", stdin=self.release.secret("tls", "tls.crt"))
         assert self.release.secret("tls", "ca.crt") == self.release.ca.read_text()
-        assert self.release.ask("config", "get", "sync_mode").strip() == "required"
+        assert self.release.setting("sync_mode") == "required"
 
         password = secrets.token_hex(16)
         kubectl("patch", "secret/db-user-reports", "--patch", json.dumps({"stringData": {"password": password}}))
         self.release.rollback()
         assert self.release.secret("user-reports", "password") == password
-        assert self.release.ask("config", "get", "sync_mode").strip() == "preferred"
+        assert self.release.setting("sync_mode") == "preferred"
         assert self.release.containers() == before, "a cluster setting has restarted a pod"
 
     def scale(self, replicas: int) -> None:
@@ -128,10 +126,7 @@ class Scenario:
         assert len(before & self.release.containers()) == min(len(before), replicas), "scaling has restarted a pod"
 
     def delete_volume(self, number: int) -> None:
-        pod = f"{self.release.name}-{number}"
-        old_id = self.release.node_ids()[pod]
-        kubectl("delete", f"pvc/data-{pod}", f"pod/{pod}")
-        until(f"a new node id for {pod}", lambda: self.release.node_ids().get(pod, old_id) != old_id)
+        self.release.delete_volume(f"{self.release.name}-{number}")
 
     def kill_store(self) -> None:
         before = self.release.containers()
@@ -163,7 +158,7 @@ class Scenario:
         copy.install()
         check_writes(self.writer.prefix, writes, copy.keys())
         assert copy.status()["system_id"] != self.release.status()["system_id"]
-        assert not copy.ask("config", "get", "archive_url").strip()
+        assert not copy.setting("archive_url")
 
         self.release = copy
         self.writer = Writer(copy)
@@ -200,6 +195,11 @@ class Step(NamedTuple):
     is_planned: bool
 
 
+def beside(action: Callable[[Values], None]) -> Step:
+    """A step with releases of its own."""
+    return Step(lambda scenario: action(scenario.common_values), is_planned=True)
+
+
 STEPS = {
     "kill-primary": Step(Scenario.kill_primary, is_planned=False),
     "delete-primary": Step(Scenario.delete_primary, is_planned=True),
@@ -207,6 +207,19 @@ STEPS = {
     "kill-store": Step(Scenario.kill_store, is_planned=False),
     "upgrade": Step(Scenario.upgrade, is_planned=True),
     "reconfigure": Step(Scenario.reconfigure, is_planned=True),
+    "upgrade-with-pod-down": Step(lambda scenario: upgrades.with_pod_down(scenario.release), is_planned=True),
+    "allow-outage": Step(lambda scenario: upgrades.allow_outage(scenario.release), is_planned=False),
+    "mend-stuck-upgrade": Step(lambda scenario: upgrades.mend_stuck(scenario.release), is_planned=True),
+    "guards": Step(lambda scenario: upgrades.guards(scenario.release), is_planned=True),
+    "grow-volumes": Step(lambda scenario: repairs.grow_volumes(scenario.release), is_planned=True),
+    "upgrade-last-release": beside(upgrades.from_last_release),
+    "undo-settings": beside(repairs.undo_settings),
+    "new-ca": beside(repairs.new_ca),
+    "recover": beside(repairs.recover),
+    "reinstall-with-access": beside(installations.reinstall_with_access),
+    "restore-without-access": beside(installations.restore_without_access),
+    "subchart": beside(installations.subchart),
+    "standby": beside(installations.standby),
     "scale-to-5": Step(lambda scenario: scenario.scale(5), is_planned=True),
     "scale-to-3": Step(lambda scenario: scenario.scale(3), is_planned=True),
     "scale-to-5-again": Step(lambda scenario: scenario.scale(5), is_planned=True),

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::cargo::{self, Profile};
 use crate::prerequisites::{self, answers, etcd, from_conda_forge, tools_dir};
+use crate::releases;
 
 pub fn run(options: &[OsString]) -> Result<ExitCode> {
     let tools = install()?;
@@ -18,6 +19,9 @@ pub fn run(options: &[OsString]) -> Result<ExitCode> {
     test.arg("--tools").arg(tools);
     test.arg("--server").arg(Profile::Heavy.binary("understudy"));
     test.arg("--writer").arg(Profile::Heavy.binary("understudy-writer"));
+    if !options.iter().any(|option| option == "--short") {
+        test.arg("--released-server").arg(releases::last_server(Profile::Heavy)?);
+    }
     // The user's options come last, and override these.
     cargo::exit_code_of(test.args(options))
 }

@@ -27,9 +27,10 @@ fn a_release_on_a_kubelet_survives_a_kill_and_an_upgrade() -> Result<()> {
 
 mod long {
     #[test]
-    #[ignore = "needs kubelet, portable server"]
+    #[ignore = "needs kubelet, last release, portable server"]
     fn a_release_on_a_kubelet_survives_all_steps() -> anyhow::Result<()> {
-        super::on_a_kubelet(&[])
+        let released = super::tool("the last release", "UNDERSTUDY_LAST_RELEASE")?;
+        super::on_a_kubelet(&["--released-server", &released.to_string_lossy()])
     }
 }
 
