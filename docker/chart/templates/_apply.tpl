@@ -90,7 +90,7 @@ keep:
 restart:
   file: installed/pod-checksum
   value: {{ include "understudy.podChecksum" . | quote }}
-  advice: repair the cluster first, or set upgrade.allowOutage=true
+  advice: set upgrade.allowOutage=true
   order:
     {{- range until (int .Values.replicas) | reverse }}
     - {{ include "understudy.name" $ }}-{{ . }}

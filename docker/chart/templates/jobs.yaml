@@ -1,4 +1,4 @@
-{{- /* The spec of a Job that runs `understudy apply`. Takes root, wanted, and optionally prepares and texts, which are more files. */}}
+{{- /* The spec of a Job that runs `understudy apply`. Takes root, wanted, and optionally flags and texts, which are more files. */}}
 {{- define "understudy.applySpec" -}}
 {{- /* The files are annotations of the pod, because a hook may run before the ConfigMap of its revision exists. */}}
 {{- $annotations := dict }}
@@ -8,11 +8,11 @@
 {{- $items = append $items (dict "path" $file "fieldRef" (dict "fieldPath" (printf "metadata.annotations['understudy/%s']" $file))) }}
 {{- end }}
 
-{{- $prepares := .prepares | default false }}
-{{- $files := include ($prepares | ternary "understudy.installedFiles" "understudy.passwordFiles") .root }}
-{{- $files = printf "%s\n- downwardAPI: {items: %s}" $files (toJson $items) }}
 {{- /* A restore may take hours. Helm's --timeout decides how long Helm waits. */}}
-{{- $flags := $prepares | ternary (list "--prepare" "--timeout=15s") (list "--timeout=24h") -}}
+{{- $flags := .flags | default (list "--timeout=24h") }}
+{{- $prepares := has "--prepare" $flags }}
+{{- $files := include ($prepares | ternary "understudy.installedFiles" "understudy.passwordFiles") .root }}
+{{- $files = printf "%s\n- downwardAPI: {items: %s}" $files (toJson $items) -}}
 activeDeadlineSeconds: {{ $prepares | ternary 600 86400 }}
 # The command waits for what can pass, so its refusal is final. A pod that is killed runs again.
 backoffLimit: 4
@@ -49,7 +49,7 @@ spec:
   "root" .
   "suffix" "-prepare"
   "events" "pre-upgrade"
-  "prepares" true
+  "flags" (list "--prepare" "--timeout=15s")
   "wanted" (set (deepCopy $wanted) "rollout" (merge (include "understudy.guards" . | fromYaml) $installed))
   "texts" (dict "understudy.toml" (include "understudy.settingsToCheck" .))
 ) }}
@@ -58,8 +58,8 @@ spec:
   "root" .
   "suffix" "-rollback"
   "events" "pre-rollback"
-  "prepares" true
-  "wanted" (set (deepCopy $wanted) "rollout" (merge (dict "rollback" true) $installed))
+  "flags" (list "--prepare" "--best-effort" "--timeout=15s")
+  "wanted" (set (deepCopy $wanted) "rollout" $installed)
 ) }}
 
 {{- if not (or (.Values.standbyOf).url (.Values.recovery).stopped) }}
