@@ -108,7 +108,8 @@ upgrade:
   allowOutage: false
   # For tools such as Argo CD, where the chart cannot see that you have deleted the StatefulSet to change its storage.
   allowNewStorage: false
-  # For the same tools, where the chart makes its CA and its passwords again in each rendering.
+  # For the same tools, where the chart makes its CA and its passwords again in each rendering. Set it only if the tool keeps the
+  # installed ones: nothing else has the password of the admin.
   allowNewSecrets: false
 
 # Encrypts the repository of backup.url, which must be new or already encrypted. With a key, that of restore or standbyOf must be encrypted too.
@@ -159,7 +160,7 @@ minReadySeconds: 5
 
 clusterDomain: cluster.local
 
-# An existing ServiceAccount. Empty: the chart makes one, with these annotations.
+# An existing ServiceAccount, for all pods but the hooks before an upgrade or a rollback. Empty: the chart makes one, with these annotations.
 serviceAccountName: ""
 serviceAccountAnnotations: {}
 
@@ -182,7 +183,7 @@ extraVolumeMounts: []
 jobs:
   podAnnotations: {}
   podLabels: {}
-  # By default, they request 10m and 32Mi, and are limited to 256Mi and to the CPU limit of the servers.
+  # Empty: they request 10m and 32Mi, and are limited to 256Mi and to the CPU limit of the servers.
   resources: {}
 
 # Where the platform assigns the ids, set these three to null.

@@ -108,7 +108,7 @@ def test_only_server_settings_restart_the_pods():
     plain = server()
     assert server("replicas=5,backup.url=s3://b,restore.url=s3://b,clusterSettings.sync_mode=required") == plain
     assert server("replicas=2,witness.enabled=true,auth.users.shop.roles={readwrite}", MONITORING) == plain
-    assert server("encryption=null") == plain
+    assert server("encryption=null,clusterSettings=null,serverSettings=null,auth.users=null") == plain
     assert server("serverSettings.log_format=json") != plain
 
 
@@ -180,6 +180,7 @@ def test_an_upgrade_checks_the_settings_first(prepare):
     ("base", "change", "message", "allowing"),
     [
         (OPEN, "clusterDomain=other", "restore a backup", None),
+        (f"{OPEN},{STOPPED}", "recovery.survivor=db-0,recovery.stopped=false", "same survivor", None),
         (OPEN, STANDBY, "cannot become the standby", None),
         (OPEN, "storage.size=20Gi", "statefulset db --cascade", "allowNewStorage"),
         (f"{OPEN},replicas=2,witness.enabled=true", "witness.storageSize=2Gi", "db-witness", "allowNewStorage"),
@@ -198,6 +199,11 @@ def test_the_guards_hold_without_lookup_and_refuse_no_rollback(prepare, base, ch
         prepare(render(base, change, f"upgrade.{allowing}=true"), installed)
 
 
+def test_with_given_secrets_an_upgrade_passes_without_lookup(prepare):
+    given = f"{OWN_SECRET},auth.adminSecret=db-user-admin"
+    prepare(render(given, "image.tag=next"), installed=render(OWN_SECRET))
+
+
 def test_an_upgrade_knows_whether_it_restarts_pods():
     def restart(change):
         return wanted(render(OPEN, change), "prepare")["rollout"].get("restart")
@@ -207,6 +213,12 @@ def test_an_upgrade_knows_whether_it_restarts_pods():
     assert restart("image.tag=next")["value"] != installed
     assert restart("replicas=2,witness.enabled=true")["order"] == ["db-1", "db-0"]
     assert restart("upgrade.allowOutage=true") is None
+
+
+def test_a_job_that_may_outlast_its_upgrade_removes_no_member():
+    objects = parse(run(HELM, "template", "db", CHART, "--is-upgrade", f"--set={OPEN}"))
+    jobs = ["prepare", "rollback", "admit", "configure"]
+    assert [job for job in jobs if "remove" in wanted(objects, job)["members"]] == ["prepare", "rollback"]
 
 
 def test_the_jobs_need_no_shell_and_wait_for_slow_nodes():
@@ -231,10 +243,10 @@ def test_the_values_of_a_namespace_reach_every_pod():
     given = "resources.limits.cpu=2,witness.resources.limits.cpu=2,serviceAccountName=own,affinity.nodeAffinity.a=b"
     objects = render(EVERYTHING, given) | render(EVERYTHING, given, STOPPED)
     assert "ServiceAccount/db" not in objects
-    for pod in pods(objects).values():
+    for name, pod in pods(objects).items():
         assert pod["metadata"]["labels"]["a"] == "b"
         assert pod["metadata"]["annotations"]["a"] == "b"
-        assert pod["spec"]["serviceAccountName"] == "own"
+        assert pod["spec"].get("serviceAccountName") == (None if name.endswith(("prepare", "rollback")) else "own")
         assert pod["spec"]["affinity"]["nodeAffinity"] == {"a": "b"}
         assert pod["spec"]["containers"][0]["resources"]["limits"]["cpu"] == 2
 

@@ -30,7 +30,7 @@ users:
 {{- $name := include "understudy.name" . -}}
 permanent-values:
   value: {{ include "understudy.permanentValues" . | quote }}
-  advice: to change them, restore a backup as a new release
+  advice: to turn on TLS or auth, uninstall and install again over the kept volumes; otherwise restore a backup as a new release
 
 {{- /* Kubernetes would refuse other storage too, but only after a hook has changed the members. */}}
 {{- $sets := dict "storage" (list $name (toJson .Values.storage)) }}
@@ -72,19 +72,30 @@ permanent-values:
 {{- define "understudy.guards" -}}
 # All pods read one file. With an invalid setting in it, none of them could start again.
 server_config: understudy.toml
+{{- if or (.Values.standbyOf).url (.Values.recovery).stopped }}
+# With a file that does not exist, the Job does not look for a cluster.
+members_file: installed/nothing
+{{- end }}
 keep:
   {{- range $key, $guard := include "understudy.keptValues" . | fromYaml }}
   - {{ set $guard "file" (print "installed/" $key) | toJson }}
   {{- end }}
   {{- if not (.Values.upgrade).allowNewSecrets }}
-  {{- range $name, $_ := include "understudy.newSecrets" . | fromYaml }}
+  {{- range $name, $key := include "understudy.newSecrets" . | fromYaml }}
   - file: installed/secrets/{{ $name }}
-    advice: the upgrade would replace the Secret {{ $name }}; name your own Secrets, or set upgrade.allowNewSecrets=true
+    advice: the upgrade would replace the Secret {{ $name }};
+      {{- if eq $key "username" }} to keep it, name it in auth.adminSecret, or as the `secret` of its user
+      {{- else }} make your tool keep it and the certificate, and only then set upgrade.allowNewSecrets=true{{ end }}
   {{- end }}
   {{- end }}
   {{- if (.Values.standbyOf).url }}
   - file: installed/peers
     advice: a cluster cannot become the standby of an archive; install a new release with standbyOf
+  {{- end }}
+  {{- if and (.Values.recovery).survivor (not .Values.recovery.stopped) }}
+  - file: installed/peers
+    value: {{ include "understudy.peers" . | quote }}
+    advice: a recovery begins with recovery.stopped=true, for the same survivor
   {{- end }}
 {{- if not (.Values.upgrade).allowOutage }}
 restart:
@@ -104,12 +115,8 @@ restart:
     name: {{ include "understudy.name" . | quote }}
     optional: true
     items:
-      {{- range list "cluster-settings" "peers" "permanent-values" "pod-checksum" "storage" "witness-storage" }}
+      {{- range list "cluster-settings" "members" "peers" "permanent-values" "pod-checksum" "storage" "witness-storage" }}
       - {key: {{ . }}, path: installed/{{ . }}}
-      {{- end }}
-      {{- /* Without this file, the Job does not look for a cluster. */}}
-      {{- if not (or (.Values.standbyOf).url (.Values.recovery).survivor) }}
-      - {key: members, path: installed/members}
       {{- end }}
 {{- range $name, $key := include "understudy.newSecrets" . | fromYaml }}
 - secret:

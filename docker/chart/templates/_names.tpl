@@ -41,6 +41,15 @@ labels:
 {{- if .Values.witness.enabled }} {{ include "understudy.name" . }}-witness-0{{ end }}
 {{- end }}
 
+{{/* The setting initial_cluster. A recovered survivor creates its cluster alone, and the others join it. */}}
+{{- define "understudy.peers" -}}
+{{- $peers := list }}
+{{- range (.Values.recovery).survivor | default (include "understudy.members" .) | splitList " " }}
+{{- $peers = append $peers (printf "%s=%s.%s:7500" . . (include "understudy.nodesHost" $)) }}
+{{- end }}
+{{- join "," $peers }}
+{{- end }}
+
 {{/* The DNS names of a certificate. They do not depend on the number of pods. */}}
 {{- define "understudy.hosts" -}}
 - localhost

@@ -66,18 +66,18 @@ annotations:
   {{- merge (last .) (($values.jobs).podAnnotations | default dict) ($values.podAnnotations | default dict) | toYaml | nindent 2 }}
 {{- end }}
 
-{{/* The spec of a pod that calls the cluster, without containers. Takes root, and optionally files and optionalSecrets. */}}
+{{/* The spec of a pod that calls the cluster, without containers. Takes root, and optionally files and prepares. */}}
 {{- define "understudy.clientPod" -}}
 restartPolicy: Never
 {{ include "understudy.pod" .root }}
-{{- /* The chart's own account may not exist before a hook. */}}
-{{- with .root.Values.serviceAccountName }}
-serviceAccountName: {{ quote . }}
+{{- /* The account may come from a parent chart, and so may not exist before the upgrade. */}}
+{{- if and .root.Values.serviceAccountName (not .prepares) }}
+serviceAccountName: {{ quote .root.Values.serviceAccountName }}
 {{- end }}
 {{- with (.root.Values.affinity).nodeAffinity }}
 affinity: {nodeAffinity: {{ toJson . }}}
 {{- end }}
-{{- $admin := include "understudy.adminFiles" (list .root (.optionalSecrets | default false)) }}
+{{- $admin := include "understudy.adminFiles" (list .root (.prepares | default false)) }}
 volumes:
   - name: config
     projected:
@@ -101,7 +101,7 @@ volumes:
   env:
     - {name: UNDERSTUDY_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
     {{- include "understudy.adminEnv" $root | nindent 4 }}
-  resources: {{ mergeOverwrite $resources (($root.Values.jobs).resources | default dict) | toJson }}
+  resources: {{ ($root.Values.jobs).resources | default $resources | toJson }}
   volumeMounts:
     - {name: config, mountPath: /etc/understudy, readOnly: true}
 {{- end }}

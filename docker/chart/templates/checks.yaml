@@ -1,7 +1,7 @@
 {{- /* Refuses combinations of values. The schema checks each value alone, and could not say what to do about these. */}}
 {{- $name := include "understudy.name" . }}
-{{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" $name) }}
-{{- fail (printf "%s becomes part of host names: begin the release or fullnameOverride with a letter, and use no dot and at most 40 characters" $name) }}
+{{- if not (regexMatch "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$" $name) }}
+{{- fail (printf "%s becomes part of host names: begin the release or fullnameOverride with a letter, and use no dot, no final dash, and at most 40 characters" $name) }}
 {{- end }}
 
 {{- with .Values }}
@@ -18,7 +18,7 @@
 {{- if and (or .auth.users .auth.roles .auth.adminSecret) (not .auth.enabled) }}
 {{- fail "auth.users, auth.roles and auth.adminSecret need auth.enabled=true" }}
 {{- end }}
-{{- if hasKey .auth.users "admin" }}
+{{- if hasKey (.auth.users | default dict) "admin" }}
 {{- fail "the user admin always exists: remove it from auth.users, and give its password with auth.adminSecret" }}
 {{- end }}
 {{- $owners := dict }}
@@ -73,12 +73,12 @@
 {{- $perPod := list "name" "advertise" "peer_advertise" "etcd_listen" "memory" "witness" }}
 {{- $creation := list "initial_cluster" "join" "standby_of" "restore_from" "system_id" "restore_to_time" "restore_to_name" }}
 {{- range concat $perPod $creation (include "understudy.fixedSettings" $ | fromYaml | keys) }}
-{{- if hasKey $.Values.serverSettings . }}
+{{- if hasKey ($.Values.serverSettings | default dict) . }}
 {{- fail (printf "the chart derives %s from other values: remove it from serverSettings" .) }}
 {{- end }}
 {{- end }}
 {{- range list "archive_url" "backup_schedule" "backup_keep" }}
-{{- if hasKey $.Values.clusterSettings . }}
+{{- if hasKey ($.Values.clusterSettings | default dict) . }}
 {{- fail (printf "remove %s from clusterSettings, and use backup.url, backup.schedule and backup.keep" .) }}
 {{- end }}
 {{- end }}

@@ -1,8 +1,3 @@
-{{- $peers := list }}
-{{- /* A recovered survivor creates its cluster alone, and the others join it. */}}
-{{- range (.Values.recovery).survivor | default (include "understudy.members" .) | splitList " " }}
-{{- $peers = append $peers (printf "%s=%s.%s:7500" . . (include "understudy.nodesHost" $)) }}
-{{- end -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -10,7 +5,7 @@ metadata:
 data:
   # Only an empty node needs this list. It is not in the template of the pods, so scaling restarts nobody.
   {{- if not (.Values.standbyOf).url }}
-  peers: {{ join "," $peers | quote }}
+  peers: {{ include "understudy.peers" . | quote }}
   {{- end }}
   understudy.toml: |
     {{- include "understudy.toml" (include "understudy.serverSettings" .) | trim | nindent 4 }}

@@ -23,7 +23,7 @@ template:
   metadata:
     {{- include "understudy.toolMetadata" (list .root $annotations) | nindent 4 }}
   spec:
-    {{- include "understudy.clientPod" (dict "root" .root "files" $files "optionalSecrets" $prepares) | nindent 4 }}
+    {{- include "understudy.clientPod" (dict "root" .root "files" $files "prepares" $prepares) | nindent 4 }}
     containers:
       {{- include "understudy.command" (concat (list .root "apply" "/etc/understudy/wanted.json") $flags) | nindent 6 }}
 {{- end }}
@@ -65,6 +65,10 @@ spec:
 {{- if not (or (.Values.standbyOf).url (.Values.recovery).stopped) }}
 {{- /* Servers before 0.3.0 do not remember which settings came from the values, and may have been down during `prepare`. */}}
 {{- $earlier := lookup "v1" "ConfigMap" .Release.Namespace (include "understudy.name" .) | dig "data" "cluster-settings" "" }}
+{{- /* A hook that Helm has given up on keeps waiting, and must not remove later members. Only an installation has no `prepare`. */}}
+{{- if not .Release.IsInstall }}
+{{- $_ := unset $wanted.members "remove" }}
+{{- end }}
 ---
 {{ include "understudy.hook" (dict
   "root" .
@@ -84,7 +88,7 @@ lets them in. It sets no setting, which may need the restarted servers. A Job ca
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- include "understudy.metadata" (list . (print "-admit-" (print .Release.Revision $spec | sha256sum | trunc 8))) | nindent 2 }}
+  {{- include "understudy.metadata" (list . (print "-admit-" (print .Release.Revision ((.Values.recovery).survivor | default "") $spec | sha256sum | trunc 8))) | nindent 2 }}
 spec:
   {{- $spec | nindent 2 }}
 {{- end }}
