@@ -76,7 +76,7 @@ def run_steps(options: argparse.Namespace) -> None:
     print(f"Kubernetes runs on Understudy after {time.monotonic() - began:.0f} s")
 
     try:
-        Scenario(store).run(options.steps)
+        Scenario(store, {"minReadySeconds": 2} if options.short else {}).run(options.steps)
     except Exception:
         subprocess.run("kubectl get pods --output=wide; kubectl events >events.log", shell=True, timeout=60)
         raise

@@ -38,8 +38,16 @@ class Release:
         self.helm("upgrade")
         self.wait_healthy()
 
+    def repair(self, **values: Any) -> None:
+        """Upgrades while a pod is down. With --wait, Helm would give up as soon as it sees that pod."""
+        self.values.update(values)
+        self.helm("upgrade", wait=False)
+        kubectl("rollout", "status", f"statefulset/{self.name}", TIMEOUT)
+        self.wait_healthy()
+
     def rollback(self) -> None:
-        run("helm", "rollback", self.name, *WAIT)
+        run("helm", "rollback", self.name, TIMEOUT)
+        kubectl("rollout", "status", f"statefulset/{self.name}", TIMEOUT)
         self.values = json.loads(run("helm", "get", "values", self.name, "--output=json"))
         self.wait_healthy()
 

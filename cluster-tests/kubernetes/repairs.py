@@ -35,7 +35,7 @@ def undo_settings(common: Values) -> None:
     release.ask("put", "key", "accepted")
 
     release.take_down(0)
-    release.upgrade(clusterSettings={}, podAnnotations={"restart": "repairs"})
+    release.repair(clusterSettings={}, podAnnotations={"restart": "repairs"})
     assert release.setting("sync_mode") == "preferred"
     release.uninstall()
 

@@ -21,7 +21,7 @@ REPOSITORY = "s3://backups/db"
 
 
 class Scenario:
-    def __init__(self, store: node.Store) -> None:
+    def __init__(self, store: node.Store, values: Values) -> None:
         began = time.monotonic()
         self.store = store
         self.common_values: Values = {
@@ -30,7 +30,7 @@ class Scenario:
             "resources": {"limits": {"memory": "1Gi"}},
             "s3": start_minio(),
         }
-        self.release = Release("db", dict(self.common_values))
+        self.release = Release("db", self.common_values | values)
         self.release.install()
         self.writer = Writer(self.release)
 

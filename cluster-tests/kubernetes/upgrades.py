@@ -23,7 +23,7 @@ def with_pod_down(release: Release) -> None:
 
 def allow_outage(release: Release) -> None:
     release.take_down(0)
-    release.upgrade(podAnnotations={"restart": "allowed"}, upgrade={"allowOutage": True})
+    release.repair(podAnnotations={"restart": "allowed"}, upgrade={"allowOutage": True})
 
     release.take_down(0)
     release.rollback()
@@ -35,7 +35,7 @@ def mend_stuck(release: Release) -> None:
     too_large = Release(release.name, release.values | {"resources": {"requests": {"cpu": "10000"}}})
     too_large.helm("upgrade", wait=False)
     until("a pending pod", lambda: any(pod["status"]["phase"] == "Pending" for pod in release.pods().values()))
-    release.upgrade()
+    release.repair()
 
 
 def guards(release: Release) -> None:
