@@ -49,7 +49,7 @@ spec:
   "root" .
   "suffix" "-prepare"
   "events" "pre-upgrade"
-  "flags" (list "--prepare" "--timeout=15s")
+  "flags" (list "--prepare" "--timeout=1min")
   "wanted" (set (deepCopy $wanted) "rollout" (merge (include "understudy.guards" . | fromYaml) $installed))
   "texts" (dict "understudy.toml" (include "understudy.settingsToCheck" .))
 ) }}
@@ -58,7 +58,7 @@ spec:
   "root" .
   "suffix" "-rollback"
   "events" "pre-rollback"
-  "flags" (list "--prepare" "--best-effort" "--timeout=15s")
+  "flags" (list "--prepare" "--best-effort" "--timeout=30s")
   "wanted" (set (deepCopy $wanted) "rollout" $installed)
 ) }}
 
