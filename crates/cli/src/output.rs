@@ -85,6 +85,14 @@ pub fn print(text: &str) -> io::Result<()> {
     print_bytes(escape_lines(text).as_bytes())
 }
 
+/// Like [`print`], for a command that must finish its work even if the reader has closed the pipe.
+pub fn print_and_go_on(text: &str) -> io::Result<()> {
+    match io::stdout().write_all(escape_lines(text).as_bytes()) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        result => result,
+    }
+}
+
 fn escape_lines(text: &str) -> String {
     text.split('\n').map(one_line).collect::<Vec<_>>().join("\n")
 }

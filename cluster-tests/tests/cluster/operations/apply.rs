@@ -104,6 +104,27 @@ async fn an_open_cluster_gets_users_and_loses_a_member_although_a_run_is_killed(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn neither_an_outdated_password_nor_a_closed_pipe_leaves_a_cluster_open() -> Result<()> {
+    const ADMIN: &str = "users.admin = { roles = ['admin'], password_file = 'password' }";
+    let (cluster, certificates) = Cluster::start_with_tls(&one_node()).await?;
+    fs::copy(certificates.ca_file(), cluster.dir().join("ca"))?;
+    write(&cluster, "file", ADMIN)?;
+    write(&cluster, "password", "first")?;
+    expect(&cluster, "apply file --tls-ca ca", 0, "admin")?;
+
+    write(&cluster, "file", &format!("{ADMIN}\naccess.enabled = true"))?;
+    write(&cluster, "password", "second")?;
+    let apply = "apply file --tls-ca ca --user admin --password-file password";
+    for (flags, code) in [("--dry-run", 3), ("--dry-run --output json", 3), ("--timeout 1min", 0)] {
+        let (_, closed) = std::io::pipe()?;
+        let status = command(&cluster, &format!("{apply} {flags}"))?.stdout(closed).status()?;
+        ensure!(status.code() == Some(code), "{flags}: {status}");
+    }
+    expect(&cluster, &format!("{apply} --dry-run"), 0, UNCHANGED)?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs last release"]
 async fn the_last_release_takes_a_file_and_remembers_it_after_its_upgrade() -> Result<()> {
     const FILE: &str = "

@@ -32,7 +32,7 @@ use self::plan::Step;
 use self::session::Session;
 use crate::args::{Global, Output};
 use crate::exit::{Exit, UsageError};
-use crate::output::{one_line, print, print_note, report};
+use crate::output::{json_line, one_line, print_and_go_on, print_note};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -62,8 +62,11 @@ pub async fn run(global: &Global, args: ApplyArgs) -> anyhow::Result<Exit> {
     let outcome = apply(global, &args, &mut changes).await;
 
     let differs = !changes.lines.is_empty();
-    let text = if differs || !matches!(outcome, Ok(Outcome::Compared)) { "" } else { "no changes\n" };
-    report(global.output, text, &json!({ "changed": differs, "changes": changes.lines }))?;
+    if global.output == Output::Json {
+        print_and_go_on(&json_line(&json!({ "changed": differs, "changes": changes.lines }))?)?;
+    } else if !differs && matches!(outcome, Ok(Outcome::Compared)) {
+        print_and_go_on("no changes\n")?;
+    }
 
     match outcome {
         Err(error) if args.best_effort => print_note(format!("warning: {error:#}")),
@@ -122,7 +125,7 @@ impl Changes {
                 continue;
             }
             if self.output == Output::Table {
-                print(&format!("{}\n", one_line(&line)))?;
+                print_and_go_on(&format!("{}\n", one_line(&line)))?;
             }
             self.lines.push(line);
         }
@@ -177,6 +180,7 @@ impl Run<'_> {
     }
 
     async fn attempt(&mut self, phase: Phase) -> anyhow::Result<()> {
+        self.session.choose_client().await;
         let (address, status) = self.session.find_majority().await?;
         let members = &self.file.members;
         let removable = self.removable.get_or_insert_with(|| members.surplus(&status));

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use tokio::time::timeout;
 use understudy_api::status::knowledge;
 use understudy_api::v1;
 use understudy_client::{Client, ClientError, Options, Security, preferred_status};
@@ -29,6 +30,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Session<'a> {
     global: &'a Global,
     connection: Connection,
+    as_user: Client,
+    without_login: Client,
+    /// One of the two.
     client: Client,
 }
 
@@ -36,7 +40,16 @@ impl<'a> Session<'a> {
     pub async fn open(global: &'a Global) -> anyhow::Result<Self> {
         let connection = Connection::of(global)?;
         let client = connect(global, connection.with_user(connection.transport())?).await?;
-        Ok(Self { global, connection, client })
+        let without_login = connect(global, connection.transport()).await?;
+        Ok(Self { global, connection, as_user: client.clone(), without_login, client })
+    }
+
+    /// While access control is off, the caller's password may be one that this run has yet to set. Each call would then make a
+    /// failed login, and the server would throttle the user.
+    pub async fn choose_client(&mut self) {
+        let is_open = self.connection.user.is_some()
+            && matches!(timeout(ANSWER_TIMEOUT, self.without_login.who_am_i()).await, Ok(Ok(me)) if !me.enabled);
+        self.client = if is_open { &self.without_login } else { &self.as_user }.clone();
     }
 
     /// Goes on with the password that the file has for the caller, if the cluster accepts it.
@@ -45,7 +58,7 @@ impl<'a> Session<'a> {
             && let Some(password) = file.users.get(name).and_then(|user| user.password.as_ref())
             && self.client.login(name, password.expose()).await.is_ok()
         {
-            self.client = connect(self.global, self.connection.transport().password(name, password.expose())).await?;
+            self.as_user = connect(self.global, self.connection.transport().password(name, password.expose())).await?;
         }
         Ok(())
     }
@@ -128,7 +141,11 @@ impl<'a> Session<'a> {
     }
 
     /// Returns a line for each change.
-    pub async fn carry_out(&self, step: &Step) -> anyhow::Result<Vec<String>> {
+    pub async fn carry_out(&mut self, step: &Step) -> anyhow::Result<Vec<String>> {
+        if matches!(step, Step::Access(Change::Enable(_))) {
+            self.client = self.as_user.clone();
+        }
+
         let lines = step.lines();
         let failed = || format!("cannot {}", lines.first().map_or("change the cluster", String::as_str));
         match step {
