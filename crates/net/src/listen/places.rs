@@ -159,7 +159,10 @@ impl Places {
         }
         if taken.new.len() + taken.operators.len() >= self.operators_max {
             let is_in_use = |place: &&Arc<Place>| place.calls.load(Ordering::Relaxed) > 0;
-            let first_idle = taken.new.iter().chain(&taken.operators).min_by_key(is_in_use);
+            // New connections keep a quarter of the places, or each would displace the one before it ahead of its first request.
+            let Taken { new, operators, .. } = &*taken;
+            let (first, then) = if new.len() < self.operators_max / 4 { (operators, new) } else { (new, operators) };
+            let first_idle = first.iter().chain(then).min_by_key(is_in_use);
             let displaced = Arc::clone(first_idle.expect("the places for operators are taken"));
             taken.remove(&displaced);
             displaced.displaced.cancel();
@@ -265,6 +268,17 @@ mod tests {
         drop(call);
         come();
         assert!(undoing.displaced().is_cancelled());
+    }
+
+    #[test]
+    fn idle_operators_leave_room_for_connections_that_arrive_together() {
+        let places = Places::for_clients(0);
+        for _ in 0..OPERATORS_MAX {
+            assert!(places.request(&places.admit().expect("a place"), true));
+        }
+
+        let together: Vec<_> = (0..OPERATORS_MAX / 4).map(|_| places.admit().expect("a place")).collect();
+        assert!(together.iter().all(|place| places.request(place, true)));
     }
 
     #[test]
