@@ -2,8 +2,8 @@
 //!
 //! A new connection gets an ordinary place as long as there is one. The client port also has a few places for operators
 //! and health probes. There a connection serves only their requests and keep-alives, until an ordinary place is free. When these places
-//! are taken, too, a new connection displaces one that has not sent a request yet, or else the one whose last request
-//! is the oldest. It passes over those that are [`InUse`] while there are others.
+//! are taken, too, a new connection displaces one that was refused, or else an idle one: one without a request if those have a quarter
+//! of the places, and otherwise the one whose last request is the oldest. Those that are [`InUse`] go last.
 //! So idle clients, and clients that reconnect again and again, do not lock out an operator, nor the
 //! probe of an orchestrator that would restart a healthy primary.
 //!
@@ -28,6 +28,8 @@ const OPERATORS_MAX: usize = 32;
 pub(super) struct Place {
     /// Changes only under the lock of [`Places`].
     is_ordinary: AtomicBool,
+    /// Whether its last request was refused.
+    was_refused: AtomicBool,
     /// The number of its [`InUse`].
     calls: AtomicU64,
     /// Cancelled when another connection takes the place.
@@ -42,6 +44,7 @@ impl Place {
     fn new(is_ordinary: bool) -> Arc<Self> {
         Arc::new(Self {
             is_ordinary: AtomicBool::new(is_ordinary),
+            was_refused: AtomicBool::new(false),
             calls: AtomicU64::new(0),
             displaced: CancellationToken::new(),
             sent_bytes: AtomicU64::new(0),
@@ -158,11 +161,13 @@ impl Places {
             return None;
         }
         if taken.new.len() + taken.operators.len() >= self.operators_max {
-            let is_in_use = |place: &&Arc<Place>| place.calls.load(Ordering::Relaxed) > 0;
+            let worth = |place: &&Arc<Place>| {
+                (place.calls.load(Ordering::Relaxed) > 0, !place.was_refused.load(Ordering::Relaxed))
+            };
             // New connections keep a quarter of the places, or each would displace the one before it ahead of its first request.
             let Taken { new, operators, .. } = &*taken;
             let (first, then) = if new.len() < self.operators_max / 4 { (operators, new) } else { (new, operators) };
-            let first_idle = first.iter().chain(then).min_by_key(is_in_use);
+            let first_idle = first.iter().chain(then).min_by_key(worth);
             let displaced = Arc::clone(first_idle.expect("the places for operators are taken"));
             taken.remove(&displaced);
             displaced.displaced.cancel();
@@ -187,6 +192,7 @@ impl Places {
             place.is_ordinary.store(true, Ordering::Release);
             return true;
         }
+        place.was_refused.store(!is_operators, Ordering::Relaxed);
         if is_operators {
             taken.operators.push_back(Arc::clone(place));
         } else {
@@ -279,6 +285,10 @@ mod tests {
 
         let together: Vec<_> = (0..OPERATORS_MAX / 4).map(|_| places.admit().expect("a place")).collect();
         assert!(together.iter().all(|place| places.request(place, true)));
+
+        assert!(!places.request(&together[0], false));
+        places.admit();
+        assert!(together[0].displaced().is_cancelled(), "a refused connection goes before an idle one");
     }
 
     #[test]
