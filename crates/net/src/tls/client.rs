@@ -69,6 +69,10 @@ fn build(contents: &Contents) -> Result<Arc<ClientConfig>, TlsError> {
 }
 
 pub(super) fn dialing(verifier: Arc<dyn ServerCertVerifier>, identity: Option<CertifiedKey>) -> Arc<ClientConfig> {
+    // The first random number of a process costs about 100 ms of CPU time, which must not count against the timeout of a call.
+    // After a failure, the handshake reports it.
+    provider().secure_random.fill(&mut [0]).ok();
+
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.expect("the provider has TLS 1.2 and 1.3");
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
