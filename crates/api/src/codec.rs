@@ -1,15 +1,24 @@
-//! The codec of the generated clients and servers. It is tonic's, with a faster encoder.
+//! The codec of the generated clients and servers. It is tonic's, with a faster encoder and smaller buffers.
 
 use std::marker::PhantomData;
 
 use bytes::BufMut;
 use prost::Message;
 use tonic::Status;
-use tonic::codec::{self, EncodeBuf};
+use tonic::codec::{self, BufferSettings, EncodeBuf};
 use tonic_prost::ProstDecoder;
 
 /// A larger message is not copied, because no budget counts the copy.
 const COPIED_BYTES_MAX: usize = 64 << 10;
+
+/// Each call has two buffers, which grow as needed. Up to this size, glibc takes them from the cache of the thread.
+const FIRST_BUFFER_BYTES: usize = 1 << 10;
+/// A stream sends its ready messages together, until they have this size. It is tonic's default.
+const BATCH_BYTES: usize = 32 << 10;
+
+fn buffers() -> BufferSettings {
+    BufferSettings::new(FIRST_BUFFER_BYTES, BATCH_BYTES)
+}
 
 /// Encodes `T`, and decodes `U`.
 pub struct Codec<T, U>(PhantomData<(T, U)>);
@@ -31,7 +40,7 @@ impl<T: Message + 'static, U: Message + Default + 'static> codec::Codec for Code
     }
 
     fn decoder(&mut self) -> ProstDecoder<U> {
-        ProstDecoder::default()
+        ProstDecoder::new(buffers())
     }
 }
 
@@ -40,6 +49,10 @@ pub struct Encoder<T>(PhantomData<T>);
 impl<T: Message> codec::Encoder for Encoder<T> {
     type Item = T;
     type Error = Status;
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
 
     /// In tonic's buffer, each byte of a tag or a number costs a call of `memcpy`. A vector and one copy are cheaper.
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {

@@ -1,6 +1,6 @@
 //! Serves `Kv.Watch` in place of the generated code, because watches are many and live long.
 //!
-//! The generated code gives each stream a buffer of 8 KiB, which grows to the largest message and stays until the
+//! The generated code gives each stream a buffer, which grows to the largest message and stays until the
 //! stream ends. It also asks for messages ahead of the client. Here each batch is encoded into a frame of its own,
 //! which the budget of answers counts until it is sent, and nothing else is kept.
 
