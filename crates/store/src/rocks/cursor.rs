@@ -222,12 +222,14 @@ impl<'a> Cursor<'a> {
     /// Returns false if a seek must finish the move.
     fn step_over_versions(&mut self) -> bool {
         let mut steps: usize = 0;
-        while self.is_at_current_key() && steps < self.steps_before_seek {
+        let mut is_at_key = self.is_at_current_key();
+        while is_at_key && steps < self.steps_before_seek {
             self.iterator.next();
+            is_at_key = self.is_at_current_key();
             steps += 1;
         }
 
-        let has_left = !self.is_at_current_key() && !self.has_given_up();
+        let has_left = !is_at_key && !self.has_given_up();
         if self.hides_garbage {
             let wasted = if has_left { steps.saturating_sub(1) } else { steps + SEQUENTIAL_SKIPS_MAX };
             self.garbage.count(wasted as u64, &self.prefix);

@@ -44,6 +44,9 @@ pub(super) fn read(store: &RocksStore, scan: &Scan, at: Lsn, mode: ReadMode) -> 
             break true;
         }
 
+        if page.entries.is_empty() {
+            page.entries.reserve(entries_left.min(PAGE_BUFFER_ENTRIES_MAX));
+        }
         let value = if scan.values == Values::Read { value } else { &[] };
         let (key, value) = copy_entry(&mut buffer, &key, value, entries_left);
         let meta = meta.written_at(version.lsn);
