@@ -241,7 +241,7 @@ fn recovery_header(status: &v1::StatusResponse, recovery: &v1::RecoveryStatus) -
 
 fn header(status: &v1::StatusResponse) -> String {
     let cluster = match status.system_id.is_empty() {
-        true => format!("not created yet, according to {}", status.answered_by),
+        true => format!("still starting or not created yet, according to {}", status.answered_by),
         false => format!("{}, generation {}, according to {}", status.system_id, status.generation, status.answered_by),
     };
     let primary = match status.primary.is_empty() {
