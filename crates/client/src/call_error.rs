@@ -18,6 +18,7 @@ use crate::transport::route::{Failure, RESEND_TIME};
 #[non_exhaustive]
 pub enum CallError {
     /// The same call would be refused again. Endpoints or TLS settings that do not fit have [`Reason::InvalidArgument`].
+    /// An earlier attempt whose answer was lost may have made the change.
     #[error(transparent)]
     Refused(RpcError),
     /// The server does not know the call.

@@ -37,11 +37,11 @@ const DEADLINE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
+    options: Arc<Options>,
 }
 
 struct Inner {
     locator: Arc<Locator>,
-    options: Options,
     spread: Arc<Spread>,
     task: JoinHandle<()>,
 }
@@ -123,9 +123,10 @@ impl Client {
         E::Item: Into<String>,
     {
         let endpoints: Vec<String> = endpoints.into_iter().map(Into::into).collect();
+        let options = Arc::new(Options { deadline: options.deadline.min(DEADLINE_MAX), ..options });
         let locator = Arc::new(Locator::new(Nodes::new(endpoints, &options, security)?, &options));
         let task = tokio::spawn(locate::run(Arc::clone(&locator)));
-        Ok(Self { inner: Arc::new(Inner { locator, options, spread: Arc::default(), task }) })
+        Ok(Self { inner: Arc::new(Inner { locator, spread: Arc::default(), task }), options })
     }
 
     /// Starts a session: its reads see its own commits, and never less than its earlier reads, whichever node answers.
@@ -215,13 +216,19 @@ impl Client {
     /// [`Commit::request_id`].
     pub async fn commit(&self, commit: Commit) -> Result<CommitOutcome, ClientError> {
         commit.check()?;
-        let (delivery, request) = (commit.delivery, Arc::new(commit.into_wire(self.inner.options.durability)));
+        let (delivery, request) = (commit.delivery, Arc::new(commit.into_wire(self.options.durability)));
         let response = self.write(delivery, move |link, left| commit_at(link, request.clone(), left)).await?;
         Ok(CommitOutcome::from_wire(response, delivery.request_id))
     }
 
     pub(crate) fn options(&self) -> &Options {
-        &self.inner.options
+        &self.options
+    }
+
+    /// A clone with another [`Options::deadline`], for the steps of a compound call.
+    pub(crate) fn with_deadline(&self, deadline: Duration) -> Self {
+        let options = Options { deadline: deadline.min(DEADLINE_MAX), ..self.options().clone() };
+        Self { inner: Arc::clone(&self.inner), options: Arc::new(options) }
     }
 
     pub(crate) fn nodes(&self) -> &Nodes {
@@ -235,8 +242,8 @@ impl Client {
         resend_time: Duration,
         send: impl Fn(Link, Duration) -> Attempt<T>,
     ) -> Result<T, Failure> {
-        let Inner { locator, options, .. } = &*self.inner;
-        route(locator, options.attempt_timeout, Instant::now() + deadline.min(DEADLINE_MAX), resend_time, send).await
+        let deadline = Instant::now() + deadline.min(DEADLINE_MAX);
+        route(&self.inner.locator, self.options.attempt_timeout, deadline, resend_time, send).await
     }
 
     /// Sends a read that only the primary answers.
@@ -269,16 +276,8 @@ impl Client {
         wanted: Wanted,
         send: impl Fn(&str, Duration) -> Result<Attempt<T>, EndpointError>,
     ) -> Result<T, ClientError> {
-        let Inner { locator, options, spread, .. } = &*self.inner;
-        spread
-            .read(
-                locator,
-                &Options { deadline: deadline.min(DEADLINE_MAX), ..options.clone() },
-                preference,
-                wanted,
-                send,
-            )
-            .await
+        let options = Options { deadline: deadline.min(DEADLINE_MAX), ..self.options().clone() };
+        self.inner.spread.read(&self.inner.locator, &options, preference, wanted, send).await
     }
 
     /// How often the client has moved to another cluster.

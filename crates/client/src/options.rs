@@ -7,7 +7,8 @@ use understudy_types::{DurabilityLevel, address};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
-    /// The total time for a call, including retries and failovers. A [`crate::Commit`] may set its own.
+    /// The total time for a call, including retries and failovers. A [`crate::Commit`] may set its own. A call
+    /// whose work has no bound, such as a scan, a list or [`crate::Client::delete_range`], has this time for each step.
     pub deadline: Duration,
     /// The time without an answer to an attempt after which the client asks the other nodes whether there is a new
     /// primary, or sends a read that any node may answer to the next node. The attempt continues: the first answer

@@ -233,7 +233,7 @@ impl Client {
         open: impl Fn(&Nodes, &str) -> Result<N, ClientError>,
         ask: impl Fn(N) -> F,
     ) -> Result<T, ClientError> {
-        let (nodes, options) = (&self.inner.locator.nodes, &self.inner.options);
+        let (nodes, options) = (&self.inner.locator.nodes, self.options());
         let deadline = Instant::now() + options.deadline;
         let mut why = format!("no answer within {:?}", options.deadline);
         loop {

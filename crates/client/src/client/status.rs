@@ -180,7 +180,7 @@ impl Client {
     ) -> Result<T, Status> {
         let malformed = |error: EndpointError| Status::invalid_argument(error.to_string());
         self.nodes().link(address).map_err(malformed)?.prepare().await?;
-        let limit = self.inner.options.attempt_timeout;
+        let limit = self.options().attempt_timeout;
         let late = |_| Status::deadline_exceeded(format!("no answer within {limit:?}"));
         let answer = timeout(limit, call(self.nodes().cluster(address).map_err(malformed)?)).await;
         answer.map_err(late)?.map(tonic::Response::into_inner)

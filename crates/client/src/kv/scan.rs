@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Status, Streaming};
+use tracing::Instrument;
 use understudy_api::error::Reason;
 use understudy_api::v1;
 use understudy_types::{Position, SessionToken};
@@ -131,7 +133,8 @@ impl Part {
     pub(crate) async fn begin(link: Link, request: v1::ScanRequest, left: Duration) -> Result<Self, Status> {
         let reverse = request.reverse;
         let mut stream = kv(link).scan(with_timeout(request, left)).await?.into_inner();
-        let first = receive(&mut stream).await?.unwrap_or(v1::ScanResponse { reverse, ..v1::ScanResponse::default() });
+        let first = receive(&mut stream, Instant::now()).await?;
+        let first = first.unwrap_or(v1::ScanResponse { reverse, ..v1::ScanResponse::default() });
         if first.reverse != reverse {
             return Err(server_too_old("a scan in reverse order"));
         }
@@ -140,8 +143,11 @@ impl Part {
     }
 }
 
-async fn receive(stream: &mut Streaming<v1::ScanResponse>) -> Result<Option<v1::ScanResponse>, Status> {
-    timeout(IDLE_MAX, stream.message()).await.map_err(|_| idle()).flatten()
+async fn receive(
+    stream: &mut Streaming<v1::ScanResponse>,
+    waiting_since: Instant,
+) -> Result<Option<v1::ScanResponse>, Status> {
+    timeout_at(waiting_since + IDLE_MAX, stream.message()).await.map_err(|_| idle()).flatten()
 }
 
 /// The entries of one scan, all read at one position.
@@ -157,8 +163,10 @@ pub struct ScanStream {
     repeats_first: bool,
     /// Since when nodes have failed without sending a new entry.
     failing_since: Option<Instant>,
-    /// Why `part` has failed. It outlasts a dropped call, because the failed stream would then look complete.
-    broken: Option<Status>,
+    /// Since when the next message is awaited, over all dropped calls.
+    waiting_since: Option<Instant>,
+    /// The request for `rest` after `part` has failed. It is a task, so that it outlasts a dropped call, but not the scan.
+    resuming: JoinSet<Result<Part, ClientError>>,
     ended: bool,
 }
 
@@ -166,8 +174,16 @@ impl ScanStream {
     pub(crate) fn new(client: Client, scan: Scan, part: Part) -> Self {
         let options = ReadOptions::at(part.position).preference(scan.options.preference);
         let rest = scan.read(options);
-        let mut stream =
-            Self { client, part, rest, repeats_first: false, failing_since: None, broken: None, ended: false };
+        let mut stream = Self {
+            client,
+            part,
+            rest,
+            repeats_first: false,
+            failing_since: None,
+            waiting_since: None,
+            resuming: JoinSet::new(),
+            ended: false,
+        };
         stream.note_entries();
         stream
     }
@@ -182,7 +198,7 @@ impl ScanStream {
         self.part.position
     }
 
-    /// The next entry; `None` after the last one.
+    /// The next entry; `None` after the last one. Cancelling the call loses nothing.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`] when no node could continue the scan until the deadline, and
@@ -204,24 +220,33 @@ impl ScanStream {
             if self.ended {
                 return None;
             }
-            if let Some(status) = self.broken.clone() {
-                if let Err(error) = self.resume(&status).await {
-                    self.ended = true;
-                    return Some(Err(error));
-                }
-                self.broken = None;
-                continue;
-            }
-
-            match receive(&mut self.part.stream).await {
-                Ok(Some(message)) => {
-                    self.part.entries = message.entries.into();
-                    self.note_entries();
-                }
-                Ok(None) => self.ended = true,
-                Err(status) => self.broken = Some(status),
+            if let Err(error) = self.advance().await {
+                self.ended = true;
+                return Some(Err(error));
             }
         }
+    }
+
+    /// Waits for the next message, or for the node that continues the scan.
+    async fn advance(&mut self) -> Result<(), ClientError> {
+        if let Some(resumed) = self.resuming.join_next().await {
+            self.part = resumed.map_err(|error| ended_early(&error.to_string()))??;
+            // The last received key comes again: the next possible key, one byte longer, may exceed the limit of keys.
+            if self.repeats_first {
+                self.part.entries.pop_front();
+            }
+        } else {
+            let received = receive(&mut self.part.stream, *self.waiting_since.get_or_insert_with(Instant::now)).await;
+            self.waiting_since = None;
+            match received {
+                Ok(Some(message)) => self.part.entries = message.entries.into(),
+                Ok(None) => self.ended = true,
+                Err(status) => self.resume(&status)?,
+            }
+        }
+
+        self.note_entries();
+        Ok(())
     }
 
     /// Shortens the rest by the entries that have just arrived.
@@ -239,7 +264,7 @@ impl ScanStream {
     }
 
     /// Requests the rest from another node, or from the same one once it answers again.
-    async fn resume(&mut self, status: &Status) -> Result<(), ClientError> {
+    fn resume(&mut self, status: &Status) -> Result<(), ClientError> {
         let failed = classify(status);
         // If the token has ended during the scan, the next request logs in again.
         if let Next::Reject(error) = failed.next
@@ -247,22 +272,24 @@ impl ScanStream {
         {
             return Err(ClientError::refused(error));
         }
+
         let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
-        if self.part.position == Position::default() || failing_since.elapsed() >= self.client.options().deadline {
-            return Err(ClientError::Unavailable { why: format!("the scan ended early: {}", failed.why) });
+        let left = self.client.options().deadline.saturating_sub(failing_since.elapsed());
+        if self.part.position == Position::default() || left.is_zero() {
+            return Err(ended_early(&failed.why));
         }
+
         tracing::debug!(why = failed.why, "continuing a scan at another node");
-        sleep(RESUME_PAUSE).await;
         let mut rest = self.rest.clone();
         if self.repeats_first && rest.limit > 0 {
             rest.limit = rest.limit.saturating_add(1);
         }
-        self.part = self.client.begin_scan(&rest).await?;
-        // The last received key comes again: the next possible key, one byte longer, may exceed the limit of keys.
-        if self.repeats_first {
-            self.part.entries.pop_front();
-        }
-        self.note_entries();
+        let client = self.client.with_deadline(left);
+        let request = async move {
+            sleep(RESUME_PAUSE).await;
+            client.begin_scan(&rest).await
+        };
+        self.resuming.spawn(request.in_current_span());
         Ok(())
     }
 
@@ -270,6 +297,10 @@ impl ScanStream {
     pub fn into_stream(self) -> BoxStream<'static, Result<Entry, ClientError>> {
         futures::stream::unfold(self, |mut scan| async move { scan.next().await.map(|entry| (entry, scan)) }).boxed()
     }
+}
+
+fn ended_early(why: &str) -> ClientError {
+    ClientError::Unavailable { why: format!("the scan ended early: {why}") }
 }
 
 fn idle() -> Status {
