@@ -3,13 +3,12 @@
 //! The queue is read by a scan and not in the transaction that joins it: it lies among the deleted keys of all earlier
 //! holders, and no commit should wait while the primary steps over them.
 
-use std::future::pending;
-use std::pin::pin;
+use std::future::{pending, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{FusedFuture, FutureExt};
-use tokio::time::sleep;
+use futures::FutureExt;
+use tokio::time::{Instant, sleep};
 use understudy_api::error::Reason;
 use understudy_types::lock_protocol::{self, NAME_BYTES_MAX, is_contender};
 use understudy_types::{DurabilityLevel, Lsn, Position, limits};
@@ -24,6 +23,10 @@ use crate::streams::watch::Watch;
 
 /// The pause after a failure to observe the key of a lock that is held.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The time that a contender still has for its calls after it has given up.
+const GIVE_UP_GRACE: Duration = Duration::from_secs(5);
+/// Lets a first step that takes the whole deadline report its own error, which names the cause.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 /// A lock that is held. Dropping it releases the lock in the background; if the process ends first, the lock is released
 /// after its ttl.
@@ -76,7 +79,8 @@ impl Lock {
         self.lease.is_alive()
     }
 
-    /// Returns when the lock is lost, or may be: its lease may have ended, or someone has deleted its key.
+    /// Returns when the lock is lost, or may be: its lease may have ended, or someone has deleted its key. Each call
+    /// starts a watch, so pin one future outside a loop with `select!`.
     pub async fn lost(&self) {
         tokio::select! {
             () = self.lease.lost() => {}
@@ -102,7 +106,7 @@ impl Lock {
     /// Releases the lock, and returns when the next contender can get it.
     ///
     /// # Errors
-    /// As [`LeaseHandle::revoke`]. The lock is then released after its ttl.
+    /// As [`LeaseHandle::revoke`]. The lock is then released in the background, or else after its ttl.
     pub async fn unlock(self) -> Result<(), ClientError> {
         self.lease.revoke().await
     }
@@ -167,61 +171,79 @@ impl Queue {
         Ok(limits::at_most("the name of a lock or an election", self.name.len(), NAME_BYTES_MAX, "bytes")?)
     }
 
-    /// Waits for the lock. A contender that loses its lease while it waits joins the queue again.
     pub(crate) async fn acquire(&self, value: Bytes, ttl: Duration) -> Result<Lock, ClientError> {
-        loop {
-            if let Some(lock) = self.contend(value.clone(), ttl, true, pending()).await? {
-                return Ok(lock);
+        Ok(self.contend(value, ttl, pending()).await?.expect("the contender never gives up"))
+    }
+
+    /// Like [`Queue::contend`], but fails `grace` after `give_up`, whichever step is in progress.
+    async fn acquire_until(
+        &self,
+        ttl: Duration,
+        give_up: impl Future<Output = ()>,
+        grace: Duration,
+    ) -> Result<Option<Lock>, ClientError> {
+        let give_up = give_up.shared();
+        tokio::select! {
+            biased;
+            lock = self.contend(Bytes::new(), ttl, give_up.clone()) => lock,
+            () = give_up.then(|()| sleep(grace)) => {
+                let why = "the lock was not acquired: the cluster did not answer in time".to_owned();
+                Err(ClientError::Unavailable { why })
             }
         }
     }
 
-    /// Joins the queue once. `None` if the place was lost, or if others are ahead and the contender does not wait or
-    /// gives up.
+    /// Waits for the lock. `None` if others are ahead after `give_up`, and the contender has left the queue. A contender
+    /// that loses its place joins again. Dropping a lease deletes its key in the background.
     async fn contend(
         &self,
         value: Bytes,
         ttl: Duration,
-        waits: bool,
-        mut give_up: impl Future<Output = ()> + Unpin,
+        give_up: impl Future<Output = ()> + Clone,
     ) -> Result<Option<Lock>, ClientError> {
         self.check_name()?;
-        let lease = self.client.hold_lease(ttl).await?;
-        let key = Bytes::from(lock_protocol::key(&self.name, lease.id()));
-        let join = Txn::new().then(Step::put(key.clone(), value).lease(lease.id())).level(DurabilityLevel::On);
-        let revision = match self.client.send_txn(join).await {
-            Ok(joined) => (joined.revision != 0).then_some(joined.revision),
-            // Dropping the lease deletes the key, if it was written.
-            // An outage that outlasts the lease also ends this way, because the retry is then refused.
-            Err(ClientError::Unknown { .. }) if waits => return Ok(None),
-            Err(ClientError::Unknown { why, .. }) => return Err(ClientError::Unavailable { why }),
-            Err(error) if waits && error.reason() == Some(Reason::UnknownLease) => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        while lease.is_alive() {
-            let (contenders, position) = self.read(false).await?;
-            match place(&contenders, &key) {
-                Place::First(created_lsn) if lease.is_alive() => {
-                    return Ok(Some(Lock { client: self.client.clone(), lease, key, created_lsn, revision, position }));
-                }
-                Place::Behind(ahead) if waits => tokio::select! {
-                    changed = wait_for_change(&self.client, Watch::new(ahead).and(key.clone()).after(position)) => changed?,
+        loop {
+            let lease = self.client.hold_lease(ttl).await?;
+            let key = Bytes::from(lock_protocol::key(&self.name, lease.id()));
+            let join = Txn::new().then(Step::put(key.clone(), value.clone()).lease(lease.id()));
+            let deadline = Instant::now() + self.client.options().deadline;
+            let revision = match self.client.send_txn(join.level(DurabilityLevel::On)).await {
+                Ok(joined) => (joined.revision != 0).then_some(joined.revision),
+                // An outage that outlasts the lease ends this way, because the retry is then refused.
+                Err(ClientError::Unknown { .. }) if Instant::now() < deadline => continue,
+                Err(error) if error.reason() == Some(Reason::UnknownLease) => continue,
+                Err(error) => return Err(not_acquired(error)),
+            };
+
+            while lease.is_alive() {
+                let (contenders, position) = self.read(false).await?;
+                let watch = match place(&contenders, &key) {
+                    Place::First(created_lsn) if lease.is_alive() => {
+                        let client = self.client.clone();
+                        return Ok(Some(Lock { client, lease, key, created_lsn, revision, position }));
+                    }
+                    Place::Behind(ahead) => Watch::new(ahead).and(key.clone()).after(position),
+                    Place::First(_) | Place::Gone => break,
+                };
+                tokio::select! {
+                    biased;
+                    () = give_up.clone() => return lease.revoke().await.map(|()| None).map_err(not_acquired),
                     () = lease.lost() => {}
-                    () = &mut give_up => break,
-                },
-                Place::First(_) | Place::Behind(_) | Place::Gone => break,
+                    changed = wait_for_change(&self.client, watch) => changed?,
+                }
             }
         }
-        if let Err(error) = lease.revoke().await {
-            tracing::debug!(%error, "could not leave the queue of a lock; the place will expire");
-        }
-        Ok(None)
     }
 
     /// Returns when the queue may have changed after `position`.
     pub(crate) async fn changed(&self, position: Position) -> Result<(), ClientError> {
         wait_for_change(&self.client, Watch::new(Keys::prefix(self.prefix())).after(position)).await
     }
+}
+
+/// Whatever became of a write to the queue, the caller does not hold the lock, and has no request to repeat.
+fn not_acquired(error: ClientError) -> ClientError {
+    if let ClientError::Unknown { why, .. } = error { ClientError::Unavailable { why } } else { error }
 }
 
 fn place(contenders: &[Contender], key: &Bytes) -> Place {
@@ -265,24 +287,24 @@ impl Client {
     }
 
     /// Like [`Client::lock`], but returns `None` if someone else holds the lock or is ahead in its queue.
+    /// [`crate::Options::deadline`] covers the whole call.
     pub async fn try_lock(&self, name: impl Into<Bytes>, ttl: Duration) -> Result<Option<Lock>, ClientError> {
-        Queue { client: self.clone(), name: name.into() }.contend(Bytes::new(), ttl, false, pending()).await
+        let queue = Queue { client: self.clone(), name: name.into() };
+        queue.acquire_until(ttl, ready(()), self.options().deadline + DEADLINE_MARGIN).await
     }
 
     /// Like [`Client::lock`], but stops waiting for other contenders when `give_up` ends, for example a timer. It returns
     /// `None` only after it has left the queue, so the process may then exit without holding up the others.
+    ///
+    /// # Errors
+    /// Also [`ClientError::Unavailable`] if it has neither got the lock nor left the queue 5 seconds after `give_up`. It
+    /// then leaves the queue in the background, or else after `ttl`.
     pub async fn lock_until(
         &self,
         name: impl Into<Bytes>,
         ttl: Duration,
         give_up: impl Future<Output = ()>,
     ) -> Result<Option<Lock>, ClientError> {
-        let (queue, mut give_up) = (Queue { client: self.clone(), name: name.into() }, pin!(give_up.fuse()));
-        loop {
-            let lock = queue.contend(Bytes::new(), ttl, true, give_up.as_mut()).await?;
-            if lock.is_some() || give_up.is_terminated() {
-                return Ok(lock);
-            }
-        }
+        Queue { client: self.clone(), name: name.into() }.acquire_until(ttl, give_up, GIVE_UP_GRACE).await
     }
 }

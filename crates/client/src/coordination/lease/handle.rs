@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
-use understudy_api::error::Reason;
+use understudy_api::error::{Reason, RpcError};
+use understudy_api::v1;
 use understudy_types::{LeaseId, WatchExt};
 
 use super::moment::Moment;
+use super::service;
 use crate::client::Client;
 use crate::error::ClientError;
+use crate::transport::call::{Delivery, attempts};
 
 /// Keep-alives in one ttl. A failover may therefore take two thirds of the ttl.
 const RENEWALS: u32 = 3;
@@ -53,7 +56,8 @@ impl Client {
         let id = self.grant_lease(ttl).await?;
         if sent.elapsed() > ttl / RENEWALS {
             // The grant was slow, and it is not known which of its attempts started the lease.
-            (sent, _) = self.renew(id).await?;
+            let left = self.options().deadline.saturating_sub(sent.elapsed());
+            (sent, _) = self.with_deadline(left).renew(id).await?;
         }
         let lease = Lease { client: self.clone(), id, ttl, renewed: Renewed::new(Some(sent)) };
         let (stop, stopped) = oneshot::channel();
@@ -86,12 +90,13 @@ impl LeaseHandle {
     /// Ends the lease, and returns when its keys are deleted. A lease that has ended already is no error.
     ///
     /// # Errors
-    /// As [`Client::revoke_lease`]. The lease is no longer kept alive, so it expires.
+    /// As [`Client::revoke_lease`]. After an error or a cancelled call, the lease is no longer kept alive: it is revoked
+    /// in the background, or else it expires.
     pub async fn revoke(self) -> Result<(), ClientError> {
-        let revoked = self.lease.revoke().await;
+        self.lease.revoke().await?;
         // The task has ended already if the lease was lost.
         self.stop.send(()).unwrap_or_default();
-        revoked
+        Ok(())
     }
 
     /// Treats the lease as lost from now on.
@@ -158,9 +163,15 @@ impl Lease {
     }
 
     async fn revoke(&self) -> Result<(), ClientError> {
-        match self.client.revoke_lease(self.id).await {
-            Err(error) if error.reason() != Some(Reason::UnknownLease) => Err(error),
-            Ok(_) | Err(_) => Ok(()),
-        }
+        let delivery = Delivery::new();
+        let request = v1::RevokeLeaseRequest { request_id: delivery.id_to_wire(), lease: self.id.get() };
+        // Each attempt decides, because a refusal after a lost answer would otherwise be an unknown outcome.
+        let send = attempts(request, |link, request| async move {
+            service(link).revoke(request).await.or_else(|status| match RpcError::from_status(&status) {
+                Some(error) if error.reason == Reason::UnknownLease => Ok(v1::RevokeLeaseResponse::default().into()),
+                Some(_) | None => Err(status),
+            })
+        });
+        self.client.write(delivery, send).await.map(drop)
     }
 }
