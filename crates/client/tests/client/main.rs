@@ -1,6 +1,7 @@
 //! The client against fake servers.
 
 mod calls;
+mod deadlines;
 mod fake;
 mod reads;
 mod released;

@@ -1,14 +1,15 @@
-//! The leases of a fake cluster. They have no keys, and never expire.
+//! The leases of a fake cluster. They never expire, and only scans know their keys.
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 use understudy_api::error::RpcError;
 use understudy_api::v1::{self, leases_server};
-use understudy_types::LeaseId;
+use understudy_types::{LeaseId, WatchExt};
 
-use super::{Cluster, Node};
+use super::{Cluster, Node, World};
 
 /// The number of keep-alives of each lease that exists.
 pub type Leases = watch::Sender<BTreeMap<LeaseId, usize>>;
@@ -16,6 +17,17 @@ pub type Leases = watch::Sender<BTreeMap<LeaseId, usize>>;
 impl Cluster {
     pub fn leases(&self) -> Leases {
         self.lock().leases.clone()
+    }
+}
+
+impl World {
+    pub(super) fn has_lost_lease(&self, key: &Bytes) -> bool {
+        self.leased.get(key).is_some_and(|lease| !self.leases.with(|leases| leases.contains_key(&LeaseId::new(*lease))))
+    }
+
+    /// `None` for a key without a lease.
+    pub(super) fn key_info(&self, key: &Bytes) -> Option<v1::KeyInfo> {
+        Some(v1::KeyInfo { lease: *self.leased.get(key)?, created_lsn: self.data[key].1.lsn, ..v1::KeyInfo::default() })
     }
 }
 
@@ -38,7 +50,7 @@ impl Node {
 #[tonic::async_trait]
 impl leases_server::Leases for Node {
     async fn grant(&self, request: Request<v1::GrantLeaseRequest>) -> Result<Response<v1::GrantLeaseResponse>, Status> {
-        let lease = u64::from_le_bytes(request.get_ref().request_id[..8].try_into().expect("8 bytes"));
+        let lease = u64::from_le_bytes(request.get_ref().request_id[8..].try_into().expect("8 bytes"));
         let grant = |leases: &mut BTreeMap<_, _>, lease| {
             leases.entry(lease).or_default();
             true

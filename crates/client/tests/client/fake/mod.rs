@@ -56,6 +56,8 @@ struct World {
     /// The changes of all commits.
     log: watch::Sender<Vec<v1::WatchResponse>>,
     leases: leases::Leases,
+    /// The lease by key.
+    leased: BTreeMap<Bytes, u64>,
     slot: slots::Slot,
     /// The nodes know nothing that came with cluster version 8.
     is_old: bool,
@@ -73,6 +75,8 @@ struct NodeState {
     status_delay: Duration,
     read_delay: Duration,
     scan_breaks_after: Option<usize>,
+    /// A scan that breaks sends no error.
+    scan_stalls: bool,
     /// The errors with which the node answers the next reads.
     read_refusals: VecDeque<RpcError>,
     /// The node is a standby that does not stream.
@@ -274,6 +278,12 @@ impl Cluster {
         self.lock().nodes[node].scan_breaks_after = Some(messages);
     }
 
+    /// `node` falls silent in every scan that has more than `messages` messages.
+    pub fn stall_scans_after(&self, node: usize, messages: usize) {
+        self.break_scans_after(node, messages);
+        self.lock().nodes[node].scan_stalls = true;
+    }
+
     /// The request ids of the commits that `node` received, in order of arrival.
     pub fn commits_at(&self, node: usize) -> Vec<Bytes> {
         self.lock().nodes[node].commits.clone()
@@ -418,17 +428,27 @@ impl Node {
 
 #[tonic::async_trait]
 impl kv_server::Kv for Node {
-    /// Knows only a single increment, and makes it like a commit.
+    /// Knows only a single increment, or the put of a lock, and makes it like a commit.
     async fn txn(&self, request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
         let number = |value: &[u8]| String::from_utf8_lossy(value).parse::<i64>().expect("a number");
         let v1::TxnRequest { request_id, txn, .. } = request.into_inner();
         let put = {
-            let world = self.new_world().await?;
-            let Some(v1::step::Step::Increment(step)) = txn.expect("a transaction").then.remove(0).step else {
-                panic!("not an increment")
-            };
-            let sum = world.data.get(&step.key).map_or(0, |(value, _)| number(value)) + step.by;
-            v1::Put { key: step.key, value: sum.to_string().into() }
+            let mut world = self.new_world().await?;
+            match txn.expect("a transaction").then.remove(0).step {
+                Some(v1::step::Step::Increment(step)) => {
+                    let sum = world.data.get(&step.key).map_or(0, |(value, _)| number(value)) + step.by;
+                    v1::Put { key: step.key, value: sum.to_string().into() }
+                }
+                Some(v1::step::Step::Put(v1::PutStep {
+                    key,
+                    expiry: Some(v1::put_step::Expiry::Lease(lease)),
+                    ..
+                })) => {
+                    world.leased.insert(key.clone(), lease);
+                    v1::Put { key, value: "0".into() }
+                }
+                Some(_) | None => panic!("neither an increment nor a put with a lease"),
+            }
         };
         let operations = vec![v1::Operation { operation: Some(operation::Operation::Put(put)) }];
         let commit = v1::CommitRequest { request_id, operations, ..v1::CommitRequest::default() };
@@ -519,13 +539,13 @@ impl kv_server::Kv for Node {
         }
         let mut messages: Vec<Result<v1::ScanResponse, Status>> = data
             .into_iter()
-            .filter(|(key, (_, version))| within(key) && version.lsn <= position.lsn)
+            .filter(|(key, (_, version))| within(key) && version.lsn <= position.lsn && !world.has_lost_lease(key))
             .take(limit)
             .map(|(key, (value, version))| v1::Entry {
                 key: key.clone(),
                 value: value.clone(),
                 version: Some(*version),
-                info: None,
+                info: world.key_info(key),
             })
             .map(|entry| {
                 Ok(v1::ScanResponse {
@@ -538,6 +558,9 @@ impl kv_server::Kv for Node {
             .collect();
         if let Some(count) = world.nodes[self.me].scan_breaks_after.filter(|count| messages.len() > *count) {
             messages.truncate(count);
+            if world.nodes[self.me].scan_stalls {
+                return Ok(Response::new(futures::stream::iter(messages).chain(futures::stream::pending()).boxed()));
+            }
             messages.push(Err(Status::unavailable("broken")));
         }
         Ok(Response::new(futures::stream::iter(messages).boxed()))
