@@ -23,8 +23,6 @@ use crate::streams::watch::Watch;
 
 /// The pause after a failure to observe the key of a lock that is held.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// The time that a contender still has for its calls after it has given up.
-const GIVE_UP_GRACE: Duration = Duration::from_secs(5);
 /// Lets a first step that takes the whole deadline report its own error, which names the cause.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
@@ -175,26 +173,8 @@ impl Queue {
         Ok(self.contend(value, ttl, pending()).await?.expect("the contender never gives up"))
     }
 
-    /// Like [`Queue::contend`], but fails `grace` after `give_up`, whichever step is in progress.
-    async fn acquire_until(
-        &self,
-        ttl: Duration,
-        give_up: impl Future<Output = ()>,
-        grace: Duration,
-    ) -> Result<Option<Lock>, ClientError> {
-        let give_up = give_up.shared();
-        tokio::select! {
-            biased;
-            lock = self.contend(Bytes::new(), ttl, give_up.clone()) => lock,
-            () = give_up.then(|()| sleep(grace)) => {
-                let why = "the lock was not acquired: the cluster did not answer in time".to_owned();
-                Err(ClientError::Unavailable { why })
-            }
-        }
-    }
-
     /// Waits for the lock. `None` if others are ahead after `give_up`, and the contender has left the queue. A contender
-    /// that loses its place joins again. Dropping a lease deletes its key in the background.
+    /// that loses its place leaves and joins again, so that it never takes its old key for another's.
     async fn contend(
         &self,
         value: Bytes,
@@ -210,7 +190,10 @@ impl Queue {
             let revision = match self.client.send_txn(join.level(DurabilityLevel::On)).await {
                 Ok(joined) => (joined.revision != 0).then_some(joined.revision),
                 // An outage that outlasts the lease ends this way, because the retry is then refused.
-                Err(ClientError::Unknown { .. }) if Instant::now() < deadline => continue,
+                Err(ClientError::Unknown { .. }) if Instant::now() < deadline => {
+                    lease.revoke().await.map_err(not_acquired)?;
+                    continue;
+                }
                 Err(error) if error.reason() == Some(Reason::UnknownLease) => continue,
                 Err(error) => return Err(not_acquired(error)),
             };
@@ -232,6 +215,7 @@ impl Queue {
                     changed = wait_for_change(&self.client, watch) => changed?,
                 }
             }
+            lease.revoke().await.map_err(not_acquired)?;
         }
     }
 
@@ -289,22 +273,30 @@ impl Client {
     /// Like [`Client::lock`], but returns `None` if someone else holds the lock or is ahead in its queue.
     /// [`crate::Options::deadline`] covers the whole call.
     pub async fn try_lock(&self, name: impl Into<Bytes>, ttl: Duration) -> Result<Option<Lock>, ClientError> {
-        let queue = Queue { client: self.clone(), name: name.into() };
-        queue.acquire_until(ttl, ready(()), self.options().deadline + DEADLINE_MARGIN).await
+        self.lock_until(name, ttl, ready(())).await
     }
 
     /// Like [`Client::lock`], but stops waiting for other contenders when `give_up` ends, for example a timer. It returns
     /// `None` only after it has left the queue, so the process may then exit without holding up the others.
     ///
     /// # Errors
-    /// Also [`ClientError::Unavailable`] if it has neither got the lock nor left the queue 5 seconds after `give_up`. It
-    /// then leaves the queue in the background, or else after `ttl`.
+    /// Also [`ClientError::Unavailable`] if it has neither got the lock nor left the queue one
+    /// [`crate::Options::deadline`] after `give_up`. It then leaves the queue in the background, or else after `ttl`.
     pub async fn lock_until(
         &self,
         name: impl Into<Bytes>,
         ttl: Duration,
         give_up: impl Future<Output = ()>,
     ) -> Result<Option<Lock>, ClientError> {
-        Queue { client: self.clone(), name: name.into() }.acquire_until(ttl, give_up, GIVE_UP_GRACE).await
+        let queue = Queue { client: self.clone(), name: name.into() };
+        let give_up = give_up.shared();
+        tokio::select! {
+            biased;
+            lock = queue.contend(Bytes::new(), ttl, give_up.clone()) => lock,
+            () = give_up.then(|()| sleep(self.options().deadline + DEADLINE_MARGIN)) => {
+                let why = "the lock was not acquired: the cluster did not answer in time".to_owned();
+                Err(ClientError::Unavailable { why })
+            }
+        }
     }
 }

@@ -198,7 +198,7 @@ impl ScanStream {
         self.part.position
     }
 
-    /// The next entry; `None` after the last one. Cancelling the call loses nothing.
+    /// The next entry; `None` after the last one. Cancelling the call skips no entry.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`] when no node could continue the scan until the deadline, and

@@ -49,8 +49,7 @@ impl TransactOptions {
         Self { level: Some(level), ..self }
     }
 
-    /// The time after which a conflict is no longer retried, and the deadline of each read and commit. A read gets at
-    /// least [`crate::Options::attempt_timeout`]. The closure is never interrupted. The default is
+    /// The time after which a conflict is no longer retried, and the deadline of each commit. The default is
     /// [`crate::Options::deadline`].
     pub fn deadline(self, deadline: Duration) -> Self {
         Self { deadline: Some(deadline), ..self }
@@ -261,15 +260,10 @@ impl Client {
         body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     ) -> Result<Transacted<T>, E> {
         let (began, deadline) = (Instant::now(), options.deadline.unwrap_or(self.options().deadline));
-        let client = match options.deadline {
-            Some(deadline) => self.with_deadline(deadline.max(self.options().attempt_timeout)),
-            None => self.clone(),
-        };
-
         let (mut runs, mut pause_max) = (0_u32, PAUSE_MIN);
         loop {
             runs = runs.saturating_add(1);
-            let mut transaction = Transaction::new(client.clone(), options.token);
+            let mut transaction = Transaction::new(self.clone(), options.token);
             let value = body.clone()(&mut transaction).await?;
             if let Some((position, token)) = transaction.commit(options).await? {
                 return Ok(Transacted { value, position, token, runs });

@@ -70,7 +70,8 @@ async fn a_contender_that_has_given_up_takes_a_free_lock_or_leaves_the_queue() {
 #[tokio::test]
 async fn a_contender_gives_up_also_in_an_outage() {
     let (cluster, client) = start(1).await;
-    assert_outage_ends(&cluster, client.lock_until("l", HOUR, time::sleep(SECOND)), 7 * SECOND).await;
+    let _held = client.lock("l", HOUR).await.unwrap();
+    assert_outage_ends(&cluster, client.lock_until("l", HOUR, time::sleep(SECOND)), DEADLINE + 2 * SECOND).await;
 }
 
 #[tokio::test]
@@ -139,13 +140,6 @@ async fn a_lease_that_ends_during_its_revocation_is_no_error() {
     cluster.leases().send_modify(BTreeMap::clear);
     cluster.promote(1);
     assert_eq!(lease.revoke().await, Ok(()));
-}
-
-#[tokio::test]
-async fn the_deadline_of_a_transaction_limits_its_reads() {
-    let (cluster, client) = start(1).await;
-    let call = client.transact_with(TransactOptions::new().deadline(2 * SECOND), async |tx| tx.get("k").await);
-    assert_outage_ends(&cluster, call, 3 * SECOND).await;
 }
 
 #[tokio::test]
