@@ -56,7 +56,7 @@ function content(shown) {
   return [
     headline(shown),
     h("div.view", { "data-key": view.title, "data-old": isOld() }, view.render(shown)),
-    h("footer.dim", {}, `Cluster ${shown.status.system_id || "not created yet"} · Times are local`, hint),
+    h("footer.dim", {}, `Cluster ${shown.status.system_id || "not known yet"} · Times are local`, hint),
   ];
 }
 
