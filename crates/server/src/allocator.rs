@@ -1,4 +1,5 @@
-//! Keeps the C library's allocator from holding on to free memory.
+//! Keeps the C library's allocator from holding on to free memory. For the choice of that allocator, see
+//! `docs/internals/decisions/0014-the-allocator.md`.
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub use glibc::configure;
