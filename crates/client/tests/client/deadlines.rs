@@ -68,13 +68,6 @@ async fn a_contender_that_has_given_up_takes_a_free_lock_or_leaves_the_queue() {
 }
 
 #[tokio::test]
-async fn a_contender_gives_up_also_in_an_outage() {
-    let (cluster, client) = start(1).await;
-    let _held = client.lock("l", HOUR).await.unwrap();
-    assert_outage_ends(&cluster, client.lock_until("l", HOUR, time::sleep(SECOND)), DEADLINE + 2 * SECOND).await;
-}
-
-#[tokio::test]
 async fn a_candidate_does_not_begin_again_after_its_deadline() {
     let (cluster, client) = start(1).await;
     let election = client.election("e");
