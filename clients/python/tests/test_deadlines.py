@@ -1,10 +1,12 @@
 """The requests of one call share its deadline. Each request here uses up 100 seconds of a false clock."""
 
+import asyncio
 import time
 from types import SimpleNamespace
 
 import pytest
 
+import understudy
 from understudy import Client, Range, _lease, _lock, _session, _streams, _transaction, errors
 from understudy._transport.router import Router
 
@@ -56,3 +58,36 @@ def test_a_transaction_does_not_commit_after_its_deadline(db, deadlines):
     with pytest.raises(errors.Unavailable, match="timeout"):
         db.transact(lambda tx: (tx.get("k"), tx.put("k", "v")), timeout=50)
     assert db.get("k") is None
+
+
+def test_the_time_of_a_function_postpones_the_deadline(db, deadlines):
+    def slow(tx):
+        for key in "ab":
+            tx.get(key)
+            deadlines.extend([None] * 10)
+        tx.put("k", "v")
+
+    db.transact(slow, timeout=500)
+    assert list(filter(None, deadlines)) == [500, 1500, 2500]
+    assert db.get("k") == b"v"
+
+
+def test_concurrent_reads_do_not_postpone_the_deadline(deadlines):
+    async def main():
+        async with understudy.asyncio.Client() as db:
+            await db.transact(lambda tx: asyncio.gather(*map(tx.get, "abc")), timeout=1000)
+
+    asyncio.run(main())
+    assert set(deadlines) == {1000}
+
+
+@pytest.mark.parametrize(("timeout", "error"), [(250, errors.Conflict), (500, errors.NoPrimary)])
+def test_an_outage_in_a_rerun_is_no_conflict(db, deadlines, timeout, error):
+    def disturbed(tx):
+        if tx.get("k"):
+            raise errors.NoPrimary("an election runs")
+        db.put("k", "theirs")
+        tx.put("k", "ours")
+
+    with pytest.raises(error):
+        db.transact(disturbed, timeout=timeout)

@@ -7,7 +7,8 @@ position, and it has as many keys as were read.
 import inspect
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 from . import _inputs, compare, step
@@ -15,17 +16,15 @@ from ._inputs import Data, Durability, Range, Time
 from ._results import Position, position_of
 from ._session import Read, Session, time_left
 from ._streams import Scan
-from .errors import Conflict, PreconditionFailed, Unavailable, UsageError
+from .errors import Conflict, PreconditionFailed, UsageError
 from .v1 import kv_pb2 as kv
 
 T = TypeVar("T")
 
 PAUSE_MIN = 0.002
 PAUSE_MAX = 0.25
-COMMIT_TIME_MIN = 1.0
-"""A commit that begins just before the deadline gets this long, because its outcome would otherwise be unknown."""
-
-_CONFLICT = "not written: others kept changing what the transaction read; read less, or allow more time"
+LATE_TIME = 1.0
+"""A rerun or commit that begins just before the deadline gets this long, so that it ends with a definite answer."""
 
 
 class Transaction:
@@ -34,6 +33,8 @@ class Transaction:
     def __init__(self, session: Session, deadline: float) -> None:
         self._session = session
         self._deadline = deadline
+        self._requests = 0
+        self._idle_since = time.monotonic()
         self._position: Position | None = None
         self._values: dict[bytes, bytes | None] = {}
         self._writes: dict[bytes, kv.Step] = {}
@@ -45,8 +46,9 @@ class Transaction:
         """Sees the earlier writes of this run."""
         key = _inputs.key(key)
         while key not in self._values:
-            read = self._read_options()
-            response = await self._session.read("Kv/Get", kv.GetRequest(key=key, options=read.options), read)
+            with self._waiting():
+                read = self._read_options()
+                response = await self._session.read("Kv/Get", kv.GetRequest(key=key, options=read.options), read)
             if self._accepts(read, position_of(response.read_position)):
                 self._unchanged.append(compare.version(key, "==", position_of(response.version)))
                 self._values.setdefault(key, response.value if response.HasField("value") else None)
@@ -59,9 +61,10 @@ class Transaction:
         # This run may have deleted some of the stored keys.
         wanted = _inputs.limit(limit) and _inputs.limit(limit) + len(written)
         while True:
-            read = self._read_options()
-            scan = await Scan._begin(self._session, keys, read, limit=wanted, reverse=reverse)
-            stored = {entry.key: entry.value for entry in await scan._rest(self._deadline)}
+            with self._waiting():
+                read = self._read_options()
+                scan = await Scan._begin(self._session, keys, read, limit=wanted, reverse=reverse)
+                stored = {entry.key: entry.value for entry in await scan._rest(self._deadline)}
             if self._accepts(read, scan.position):
                 break
 
@@ -97,6 +100,18 @@ class Transaction:
         if self._has_ended:
             raise UsageError("the transaction has ended; use it only inside the function of transact")
 
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Surrounds each request. The time between requests belongs to the function, and postpones the deadline."""
+        if not self._requests:
+            self._deadline += time.monotonic() - self._idle_since
+        self._requests += 1
+        try:
+            yield
+        finally:
+            self._idle_since = time.monotonic()
+            self._requests -= 1
+
     def _read_options(self) -> Read:
         self._check_open()
         if self._position is None:
@@ -125,8 +140,9 @@ class Transaction:
         # The nested transaction tells a failed requirement from a conflict.
         otherwise = [step.txn(when=self._required)] if self._required else []
         txn = _inputs.txn(self._required + self._unchanged, self._writes.values(), otherwise)
-        timeout = max(time_left(self._deadline), COMMIT_TIME_MIN)
-        outcome = await self._session.txn(txn, durability=durability, timeout=timeout)
+        with self._waiting():
+            timeout = max(time_left(self._deadline), LATE_TIME)
+            outcome = await self._session.txn(txn, durability=durability, timeout=timeout)
         if not outcome and self._required and not outcome.results[0][0]:
             raise PreconditionFailed("not written: a required condition does not hold", "PRECONDITION_FAILED")
         return outcome.succeeded
@@ -135,24 +151,17 @@ class Transaction:
 async def transact(
     session: Session, function: Callable[[Transaction], Awaitable[T]], durability: Durability | None, timeout: float
 ) -> T:
-    deadline = time.monotonic() + timeout
+    rerun_until = time.monotonic() + timeout
+    transaction = Transaction(session, rerun_until)
     pause_max = PAUSE_MIN
-    is_late_retry = False
     while True:
-        transaction = Transaction(session, deadline)
-        try:
-            result = await transaction._run(function)
-            if await transaction._commit(durability):
-                return result
-        except Unavailable as error:
-            # The conflicts have used up the time, and not this run.
-            if is_late_retry:
-                raise Conflict(_CONFLICT) from error
-            raise
+        result = await transaction._run(function)
+        if await transaction._commit(durability):
+            return result
 
         pause = random.uniform(0, pause_max)
-        if time.monotonic() + pause >= deadline:
-            raise Conflict(_CONFLICT)
+        if time.monotonic() + pause >= rerun_until:
+            raise Conflict("not written: others kept changing what the transaction read; read less, or allow more time")
         await session.runtime.sleep(pause)
         pause_max = min(pause_max * 2, PAUSE_MAX)
-        is_late_retry = deadline - time.monotonic() < timeout / 2
+        transaction = Transaction(session, max(transaction._deadline, time.monotonic() + LATE_TIME))
