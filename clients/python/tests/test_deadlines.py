@@ -39,7 +39,7 @@ def deadlines(db, monkeypatch):
     [
         (lambda db: db.watch("k"), [1000] * 2),
         (lambda db: db.transact(lambda tx: (tx.get("k"), tx.scan(Range()), tx.put("k", "v"))), [1000] * 3),
-        (lambda db: db.lock("door", ttl=5000).acquire(blocking_timeout=500), [503] * 3),
+        (lambda db: db.lock("door", ttl=5000).acquire(blocking_timeout=500), [500.5] * 3),
     ],
 )
 def test_the_requests_of_a_call_have_one_deadline(deadlines, call, expected):
@@ -91,3 +91,8 @@ def test_an_outage_in_a_rerun_is_no_conflict(db, deadlines, timeout, error):
 
     with pytest.raises(error):
         db.transact(disturbed, timeout=timeout)
+
+
+def test_a_wait_for_a_lock_ends_without_an_error(deadlines):
+    with Client(timeout=1000) as db, db.lock("door", ttl=5000):
+        assert not db.lock("door", ttl=5000).acquire(blocking_timeout=350)

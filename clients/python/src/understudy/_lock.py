@@ -28,6 +28,8 @@ from .errors import (
 from .v1 import kv_pb2 as kv
 
 LEASE_DIGITS = 16
+LEAVE_TIME = 0.5
+"""For leaving the queue after the wait. A program that then exits would otherwise block others until the TTL."""
 
 
 class _Holding(NamedTuple):
@@ -76,7 +78,7 @@ class Lock:
     async def acquire(self, blocking: bool = True, blocking_timeout: Time | None = None) -> bool:
         """Returns False if others are still ahead after `blocking_timeout`, or at once without `blocking`.
 
-        If the cluster does not answer, the call ends at most 3 seconds later, with False or `Unavailable`.
+        In an outage, the call ends half a second later, with False or `Unavailable`. One attempt always gets 3 seconds.
         """
         return await self._acquire(blocking, blocking_timeout, owner=None)
 
@@ -84,7 +86,7 @@ class Lock:
         limit = self._blocking_timeout if blocking_timeout is None else blocking_timeout
         wait = math.inf if limit is None else _inputs.seconds("blocking_timeout", limit, least=0)
         until = time.monotonic() + (wait if blocking else 0)
-        deadline = until + GRACE_TIME
+        deadline = max(until + LEAVE_TIME, time.monotonic() + GRACE_TIME)
         session = self._session
 
         claim = object()
@@ -186,15 +188,20 @@ class Lock:
             if keys[0] == key:
                 created_lsn = contenders[0].created_lsn
                 return _Holding(lease, key, created_lsn, joined.revision or created_lsn)
-            if time.monotonic() >= until:
-                return None
 
             watched = [kv.Keys(key=keys[keys.index(key) - 1]), kv.Keys(key=key)]
-            with suppress(PositionTooOld, PositionAbandoned):
+            try:
                 async with Watch(session, watched, position) as watch:
                     while lease.remaining() and time.monotonic() < until:
                         if await watch._has_changed(until, deadline):
                             break
+            except (PositionTooOld, PositionAbandoned):
+                continue
+            except Unavailable:
+                if time.monotonic() < until:
+                    raise
+            if time.monotonic() >= until:
+                return None
 
 
 class Election(Lock):

@@ -18,7 +18,7 @@ from .errors import InvalidArgument, OutcomeUnknown, PositionAbandoned, Unavaila
 from .v1 import kv_pb2 as kv
 
 GRACE_TIME = 3.0
-"""How long a lock's requests may continue after its wait is over, and how long `close` waits for releases."""
+"""The least time for one attempt at a lock, and how long an exception or `close` waits for releases."""
 CLOSE_POLL = 0.005
 
 _DURABILITIES = {
