@@ -65,6 +65,28 @@ def test_with_the_fixture(earlier, understudy_server):
 def test_without_it():
     assert on_import.get("order") == b"paid"
 
+@pytest.fixture(scope="session")
+def widest():
+    assert_refused(on_import)
+
+@pytest.fixture(scope="class")
+def wide(widest):
+    yield
+    assert_refused(on_import)
+
+@pytest.fixture(scope="class")
+def of_others():
+    yield
+    assert on_import.get("order") == b"paid"
+
+class TestThatEndsWithoutTheFixture:
+    def test_first(self, wide, understudy_server): assert_refused(on_import)
+    def test_last(self): test_without_it()
+
+class TestThatEndsWithIt:
+    def test_first(self, of_others): test_without_it()
+    def test_last(self, understudy_server): assert_refused(on_import)
+
 def test_that_is_killed(understudy_server):
     pathlib.Path("cluster").write_text(f"{understudy_server.endpoints} {understudy_server.directory}")
     os.kill(os.getpid(), signal.SIGKILL)

@@ -22,12 +22,25 @@ def understudy_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     yield from _run(3, monkeypatch)
 
 
-@pytest.fixture(autouse=True)
-def _understudy_isolation(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Also covers the fixtures of a test that begin before its cluster, and end after it."""
-    isolation.is_enforced = not {"understudy_server", "understudy_cluster"}.isdisjoint(request.fixturenames)
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    """Also isolates the fixtures of a test that begin before its cluster, and end after it."""
+    names = getattr(item, "fixturenames", ())
+    isolation.is_enforced = "understudy_server" in names or "understudy_cluster" in names
     yield
     isolation.is_enforced = False
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> Iterator[None]:
+    """A fixture of a wider scope ends during any later test. Its teardown is isolated if its setup was."""
+    was_enforced = isolation.is_enforced
+    patch = pytest.MonkeyPatch()
+    # Finalizers run in reverse order, so these two surround the teardown.
+    request.addfinalizer(patch.undo)
+    yield
+    if request.scope != "function":
+        request.addfinalizer(lambda: patch.setattr(isolation, "is_enforced", was_enforced))
 
 
 def _run(nodes: int, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
