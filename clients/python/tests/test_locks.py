@@ -78,7 +78,8 @@ def test_candidates_lead_in_the_order_of_their_arrival(db):
 
 
 @pytest.mark.parametrize("role", ["holder", "waiter", "lease"])
-def test_a_task_that_is_cancelled_at_every_await_holds_nothing(db, monkeypatch, role):
+@pytest.mark.parametrize("at_every_await", [True, False])
+def test_a_cancelled_task_holds_nothing(db, monkeypatch, role, at_every_await):
     async def work(twin):
         async with await twin.lease(600) if role == "lease" else twin.lock("door", ttl=600) as held:
             if role == "lease":
@@ -90,7 +91,7 @@ def test_a_task_that_is_cancelled_at_every_await_holds_nothing(db, monkeypatch, 
         async with understudy.asyncio.Client() as twin:
             task = asyncio.create_task(work(twin))
             await asyncio.to_thread(until, lambda: entered or db.count(prefix("door/")) == 2)
-            while task.cancel():
+            while task.cancel() and at_every_await:
                 await asyncio.sleep(0)
 
     monkeypatch.setattr(_session, "GRACE_TIME", 30)

@@ -1,5 +1,6 @@
 """The client among signals, greenlets, forks, mocks and the tests of an application."""
 
+import asyncio
 import inspect
 import os
 import signal
@@ -36,6 +37,28 @@ def test_a_mock_checks_the_arguments():
     assert db.get("k") == b"v"
     with pytest.raises(TypeError):
         db.scan()
+
+
+def test_a_client_survives_the_cancellation_of_all_tasks(db):
+    async def cancel_others():
+        others = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in others:
+            task.cancel()
+        await asyncio.gather(*others, return_exceptions=True)
+
+    async def main():
+        async with understudy.asyncio.Client() as twin:
+            first = asyncio.create_task(twin.get("k"))
+            await asyncio.sleep(0)
+            await cancel_others()
+            assert first.cancelled()
+
+            # This call needs a new probe, and starts the watchdog.
+            assert await twin.get("k") is None
+            await cancel_others()
+            assert not twin._session.locator._is_watching
+
+    asyncio.run(main())
 
 
 APPLICATION = """

@@ -80,11 +80,14 @@ class Lease:
     async def _revoke(self, deadline: float) -> None:
         self._session.runtime.check()
         try:
+            self._session.revocations.add(self)
             self._give_up()
             await self._send_revocation(time_left(deadline))
         except BaseException:
             self._abandon()
             raise
+        finally:
+            self._session.revocations.discard(self)
 
     async def _send_revocation(self, timeout: float) -> None:
         request = lease_pb2.RevokeLeaseRequest(request_id=new_request_id(), lease=self.id)
@@ -101,7 +104,7 @@ class Lease:
 
     def _abandon(self) -> None:
         """Revokes the lease in the background."""
-        abandoned = self._session.abandoned_leases
+        abandoned = self._session.revocations
 
         async def revoke() -> None:
             try:

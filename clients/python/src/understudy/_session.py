@@ -70,8 +70,8 @@ class Session:
         self.runtime = runtime
         self.locator = locator
         self.router = router
-        self.abandoned_leases: set[int] = set()
-        """Those that are being revoked in the background."""
+        self.revocations: set[object] = set()
+        """What `close` waits for: each lease that a caller revokes, and the id of each one in the background."""
         self._timeout = _inputs.seconds("timeout", timeout)
         self._durability = durability
         self._consistency = consistency
@@ -89,10 +89,10 @@ class Session:
     async def close(self) -> None:
         deadline = self.deadline(time.monotonic() + GRACE_TIME)
         try:
-            while self.abandoned_leases and time.monotonic() < deadline:
+            while self.revocations and time.monotonic() < deadline:
                 await self.runtime.sleep(CLOSE_POLL)
         finally:
-            self.abandoned_leases.clear()
+            self.revocations.clear()
             await self.locator.close()
 
     def read_options(

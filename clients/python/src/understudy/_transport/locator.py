@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from ..errors import Error, NotPrimary, Refused, Unavailable, UsageError, WrongCluster
 from ..v1.cluster_pb2 import MEMBER_STATE_DELAYED, StatusResponse
@@ -185,7 +186,7 @@ class Locator:
         with self._mutex:
             self._waits.add(wait)
             if not self._is_watching:
-                self._is_watching = self._runtime.spawn(self._watch())
+                self._is_watching = self._runtime.spawn(self._watch(), partial(setattr, self, "_is_watching", False))
 
     def end(self, wait: Wait) -> None:
         with self._mutex:
@@ -234,7 +235,8 @@ class Locator:
         with self._mutex:
             for report in [only] if only else self._reports.values():
                 if not report.is_asked and now >= report.asked_at + interval and not self._fatal:
-                    report.is_asked = self._runtime.spawn(self._probe(report, PROBE_TIMEOUT))
+                    forget = partial(setattr, report, "is_asked", False)
+                    report.is_asked = self._runtime.spawn(self._probe(report, PROBE_TIMEOUT), forget)
                     report.asked_at = now
                     if not report.is_asked:
                         inline.append(report)

@@ -9,7 +9,7 @@ import asyncio
 import threading
 import time
 import weakref
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
@@ -66,7 +66,7 @@ class Threads:
     def check(self) -> None:
         forks.check()
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> bool:
+    def spawn(self, work: Coroutine[Any, Any, None], on_cancel: Callable[[], None] = lambda: None) -> bool:
         """Returns False if the work does not run, because Python 3.12 starts no thread in `atexit`."""
         try:
             # `Thread.start` waits for the thread, which is safe neither under a mutex with gevent nor in an interrupt.
@@ -167,8 +167,10 @@ class Tasks:
         if self._loop is not asyncio.get_running_loop():
             raise UsageError("the client belongs to another event loop; create one client for each loop")
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> bool:
+    def spawn(self, work: Coroutine[Any, Any, None], on_cancel: Callable[[], None] = lambda: None) -> bool:
+        """An application may cancel all tasks of its loop, even before they start, and then use the client again."""
         task = asyncio.create_task(work)
+        task.add_done_callback(lambda _: on_cancel() if task.cancelled() else None)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return True
