@@ -20,7 +20,7 @@ def python(*arguments, **options):
     return subprocess.run([sys.executable, "-B", *arguments], stdout=subprocess.PIPE, text=True, timeout=120, **options)
 
 
-@pytest.mark.parametrize("name", ["at_exit", "forks", "greenlets", "interrupts"])
+@pytest.mark.parametrize("name", ["at_exit", "forks", "greenlets", "handlers", "interrupts"])
 def test_a_program_reaches_its_end(db, name):
     assert python(Path(__file__).parent / f"programs/{name}.py", check=True).stdout == "done\n"
 

@@ -76,7 +76,7 @@ class Session:
         self._durability = durability
         self._consistency = consistency
         self._linearizable = Read(None, self._timeout, True)
-        self._mutex = threading.Lock()
+        self._mutex = threading.RLock()
         self._seen = Position(0, 0)
         self._token = b""
 

@@ -75,8 +75,8 @@ class Locator:
         self._account = account
         self._seeds = seeds
         self._discover = discover
-        # Nothing is awaited while this mutex is held.
-        self._mutex = threading.Lock()
+        # Nothing is awaited while this mutex is held. It is reentrant, because a signal handler may use the client.
+        self._mutex = threading.RLock()
         self._reports = {address: _Report(Node(runtime, account, address)) for address in seeds}
         self._clusters = Clusters()
         self._conflict_at: float | None = None

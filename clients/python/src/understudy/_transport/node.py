@@ -38,7 +38,7 @@ class Node:
         self._runtime = runtime
         self._account = account
         self._is_private = account.may_send_secrets(address)
-        self._mutex = threading.Lock()
+        self._mutex = threading.RLock()
         self._lanes: dict[Lane, list[Connection]] = {}
         self._is_retired = False
         # Members accept the same token, but a standby of the archive and another cluster have other keys.
