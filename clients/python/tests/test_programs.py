@@ -1,12 +1,14 @@
 """The client among signals, greenlets, forks, mocks and the tests of an application."""
 
 import asyncio
+import gc
 import inspect
 import os
 import signal
 import socket
 import subprocess
 import sys
+import weakref
 from pathlib import Path
 from unittest import mock
 
@@ -14,6 +16,7 @@ import pytest
 from support import until
 
 import understudy
+from understudy._transport import interrupts
 
 
 def python(*arguments, **options):
@@ -59,6 +62,27 @@ def test_a_client_survives_the_cancellation_of_all_tasks(db):
             assert not twin._session.locator._is_watching
 
     asyncio.run(main())
+
+
+def test_a_dropped_stream_ends_without_the_garbage_collector(db, request):
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    watch = db.watch("k")
+    assert watch.poll(0) is None
+    stream = weakref.ref(watch._twin._stream)
+    del watch
+    db.put("k", "v")
+    until(lambda: stream() is None)
+
+
+@pytest.mark.parametrize("private", [{}, {"_state": mock.Mock(), "_consume_next_event": lambda changed: None}])
+def test_a_stream_is_cancelled_if_the_private_names_of_grpcio_change(private):
+    call = mock.Mock(spec=["cancel"], **private)
+    stream = interrupts.InlineStream(call)
+    stream.cancel()
+    call.cancel.assert_called_once()
+    with pytest.raises(understudy.Unavailable, match="cancelled"):
+        next(stream)
 
 
 APPLICATION = """

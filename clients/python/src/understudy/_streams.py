@@ -193,19 +193,18 @@ class Scan(Feed[Entry]):
 class _Fetch:
     """Receives one message in the background, because the stream would end if a read were cancelled."""
 
-    def __init__(self, feed: Feed[Commit]) -> None:
-        self._feed = feed
-        self._done = feed._session.runtime.event()
+    def __init__(self, session: Session) -> None:
+        self._done = session.runtime.event()
         self._once = threading.Lock()
         self._is_done = False
         self.error: Exception | None = None
 
-    async def wait(self, until: float) -> bool:
+    async def wait(self, feed: Feed[Commit], until: float) -> bool:
         """Returns whether the message or an error has come."""
-        session = self._feed._session
+        session = feed._session
         session.locator.check()
-        if not self._once.locked() and not session.runtime.spawn(self._run()):
-            await self._run()
+        if not self._once.locked() and not session.runtime.spawn(self._run(feed)):
+            await self._run(feed)
 
         while not self._is_done:
             await session.runtime.wait(self._done, max(0, min(until - time.monotonic(), PAUSE_MAX)))
@@ -214,11 +213,11 @@ class _Fetch:
                 break
         return self._is_done
 
-    async def _run(self) -> None:
+    async def _run(self, feed: Feed[Commit]) -> None:
         if not self._once.acquire(blocking=False):
             return
         try:
-            await self._feed._receive()
+            await feed._receive()
         except Exception as error:
             self.error = error
         finally:
@@ -244,7 +243,7 @@ class Commits(Feed[Commit]):
                 return await anext(self, None)
             if has_fetched and time.monotonic() >= until:
                 break
-            self._fetch = _Fetch(self)
+            self._fetch = _Fetch(self._session)
             has_fetched = True
         return None
 
@@ -252,7 +251,7 @@ class Commits(Feed[Commit]):
         fetch = self._fetch
         if fetch is None or self._is_closed:
             return True
-        if not await fetch.wait(until):
+        if not await fetch.wait(self, until):
             return False
 
         self._fetch = None

@@ -76,6 +76,7 @@ class InlineStream:
         if not self._may_poll:
             return
         self._may_poll = False
-        with suppress(AttributeError):
+        # If grpcio changes these private names, the call is cancelled all the same, and only its memory stays.
+        with suppress(AttributeError, TypeError):
             while self._call._state.due:
                 self._call._consume_next_event()
