@@ -85,6 +85,14 @@ def test_a_stream_is_cancelled_if_the_private_names_of_grpcio_change(private):
         next(stream)
 
 
+def test_streams_work_without_the_private_names_of_grpcio(db, monkeypatch):
+    assert interrupts.InlineStream.options()
+    monkeypatch.delattr("grpc._channel._SingleThreadedRendezvous._consume_next_event")
+    with understudy.Client() as other, other.watch("k") as watch:
+        db.put("k", "v")
+        assert next(watch).changes == [(b"k", b"v")]
+
+
 APPLICATION = """
 import os, pathlib, pytest, signal, understudy
 from understudy._transport import forks

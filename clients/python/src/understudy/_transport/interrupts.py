@@ -1,5 +1,6 @@
 """Makes the blocking calls of grpcio safe against an exception from a signal handler, such as `KeyboardInterrupt`."""
 
+import importlib
 import threading
 import traceback
 from contextlib import _GeneratorContextManager, suppress
@@ -30,7 +31,14 @@ def release_locks(interrupt: BaseException) -> None:
 class InlineStream:
     """A stream that runs in the thread of its reader. An interrupt can wedge the thread that other streams share."""
 
-    OPTION = ("SingleThreadedUnaryStream", 1)
+    @staticmethod
+    def options() -> list[tuple[str, int]]:
+        """Without the private names that `_drain` needs, streams share a thread, because each one would leak."""
+        with suppress(ImportError, AttributeError):
+            consume = importlib.import_module("grpc._channel")._SingleThreadedRendezvous._consume_next_event
+            if "_state" in consume.__code__.co_names:
+                return [("SingleThreadedUnaryStream", 1)]
+        return []
 
     def __init__(self, call: Any) -> None:
         self._call = call
@@ -76,7 +84,6 @@ class InlineStream:
         if not self._may_poll:
             return
         self._may_poll = False
-        # If grpcio changes these private names, the call is cancelled all the same, and only its memory stays.
         with suppress(AttributeError, TypeError):
             while self._call._state.due:
                 self._call._consume_next_event()

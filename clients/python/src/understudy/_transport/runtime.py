@@ -102,7 +102,7 @@ class Threads:
         if greenlets.are_in_use():
             greenlets.prepare_grpc()
             return _channel(grpc, target, tls, options)
-        return _channel(grpc, target, tls, [*options, InlineStream.OPTION])
+        return _channel(grpc, target, tls, [*options, *InlineStream.options()])
 
     def start(self, method: Any, is_stream: bool, request: bytes, **options: Any) -> Any:
         """Returns a call for `answer`, or a stream for `read`."""
