@@ -85,7 +85,10 @@ def test_a_cancelled_task_holds_nothing(db, monkeypatch, role, at_every_await):
             if role == "lease":
                 await twin.put("door/key", "", lease=held.id)
             entered.append(True)
-            await asyncio.Event().wait()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(0)
 
     async def main():
         async with understudy.asyncio.Client() as twin:

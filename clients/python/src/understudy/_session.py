@@ -89,6 +89,8 @@ class Session:
     async def close(self) -> None:
         deadline = self.deadline(time.monotonic() + GRACE_TIME)
         try:
+            # A cancellation takes several turns of the loop to reach the tasks of a group.
+            await self.runtime.sleep(CLOSE_POLL)
             while self.revocations and time.monotonic() < deadline:
                 await self.runtime.sleep(CLOSE_POLL)
         finally:
