@@ -250,3 +250,11 @@ for _ in range(2):
 def test_a_fork_works_before_the_first_call_and_is_refused_after_it(db):
     printed = subprocess.check_output([sys.executable, "-c", FORKS], text=True, timeout=60)
     assert printed.split() == ["1", "2", "refused", "3"]
+
+
+def test_a_position_is_read_back_from_a_key(db):
+    position = db.put("k", "v").position
+    db.put("resume", str(position))
+    assert understudy.Position.parse(db.get("resume")) == position
+    with pytest.raises(errors.InvalidArgument):
+        understudy.Position.parse(f"0/1@{2**32}")

@@ -18,10 +18,12 @@ class Position(NamedTuple):
         return f"{self.lsn >> 32:X}/{self.lsn & 0xFFFFFFFF:08X}@{self.timeline}"
 
     @classmethod
-    def parse(cls, text: str) -> "Position":
+    def parse(cls, text: str | bytes) -> "Position":
         """Reads a position as `str` and the command line print it."""
+        if isinstance(text, bytes):
+            text = text.decode(errors="replace")
         found = re.fullmatch(r"\s*([0-9a-fA-F]{1,8})/([0-9a-fA-F]{1,8})@([0-9]{1,10})\s*", text)
-        if not found:
+        if not found or int(found[3]) >= 2**32:
             raise InvalidArgument(f"{text!r} is not a position; give LSN@TIMELINE, for example 0/01000028@1")
         return cls(int(found[3]), int(found[1], 16) << 32 | int(found[2], 16))
 
