@@ -1,7 +1,9 @@
 """Leases, locks and elections, against one server."""
 
 import asyncio
+import gc
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -102,3 +104,12 @@ def test_a_cancelled_task_holds_nothing(db, monkeypatch, role, at_every_await):
     others = db.lock("door", ttl=600).acquire() if role == "waiter" else 0
     asyncio.run(main())
     assert db.count(prefix("door/")) == others
+
+
+def test_an_entered_lock_stays_held_without_a_reference(db):
+    lease = db.lock("door", ttl=6).__enter__().lease
+    gc.collect()
+
+    granted_until = time.monotonic() + lease.remaining()
+    until(lambda: time.monotonic() + lease.remaining() > granted_until + 1)
+    assert not db.lock("door").acquire(blocking=False)

@@ -13,6 +13,7 @@ from ._results import Commit, Entry, Position
 from ._streams import Commits, Feed
 from ._transport.runtime import Threads, finish
 from ._transport.security import Security
+from .errors import Error
 from .v1 import kv_pb2 as kv
 
 P = ParamSpec("P")
@@ -124,6 +125,24 @@ class Lock(_Context):
     @property
     def lease(self) -> Lease:
         return Lease(self._twin.lease)
+
+    def __enter__(self) -> Self:
+        was_held = self._twin._holding is not None
+        try:
+            return super().__enter__()
+        except BaseException as error:
+            if not was_held and not isinstance(error, Error):
+                self._twin._abandon(self._twin._holding)
+            raise
+
+    def __exit__(self, *exception: object) -> None:
+        held = self._twin._holding
+        try:
+            super().__exit__(*exception)
+        except BaseException as error:
+            if not isinstance(error, Error):
+                self._twin._abandon(held)
+            raise
 
     acquire = _blocking(aio.Lock.acquire)
     owned = _blocking(aio.Lock.owned)

@@ -7,7 +7,6 @@ it gives the lease up first.
 import math
 import threading
 import time
-import weakref
 from contextlib import suppress
 
 from typing_extensions import Self
@@ -48,8 +47,7 @@ class Lease:
         self._ended = session.runtime.event()
 
     @classmethod
-    async def _grant(cls, session: Session, ttl: Time, deadline: float, owner: object = None) -> Self:
-        """The lease is revoked if its `owner` is garbage collected."""
+    async def _grant(cls, session: Session, ttl: Time, deadline: float) -> Self:
         ttl = _inputs.seconds("ttl", ttl, least=1)
         request = lease_pb2.GrantLeaseRequest(request_id=new_request_id(), ttl=_inputs.duration("ttl", ttl))
         sent_at = _now()
@@ -60,7 +58,7 @@ class Lease:
             sent_at = await _renew(session, granted.lease, time_left(deadline))
 
         lease = cls(session, granted.lease, ttl, sent_at)
-        session.runtime.spawn(lease._keep_alive(weakref.ref(owner or lease)))
+        session.runtime.spawn(lease._keep_alive())
         return lease
 
     def remaining(self) -> float:
@@ -124,13 +122,9 @@ class Lease:
             self._renewed_at = -math.inf
         self._ended.set()
 
-    async def _keep_alive(self, owner: weakref.ref[object]) -> None:
+    async def _keep_alive(self) -> None:
         runtime = self._session.runtime
         while remaining := self.remaining():
-            if owner() is None:
-                self._abandon()
-                return
-
             try:
                 self._session.locator.check()
                 due_in = self._renewed_at + self._ttl / RENEWALS - _now()

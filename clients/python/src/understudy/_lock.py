@@ -80,9 +80,6 @@ class Lock:
 
         In an outage, the call ends half a second later, with False or `Unavailable`. One attempt always gets 3 seconds.
         """
-        return await self._acquire(blocking, blocking_timeout, owner=None)
-
-    async def _acquire(self, blocking: bool, blocking_timeout: Time | None, owner: object) -> bool:
         limit = self._blocking_timeout if blocking_timeout is None else blocking_timeout
         wait = math.inf if limit is None else _inputs.seconds("blocking_timeout", limit, least=0)
         until = time.monotonic() + (wait if blocking else 0)
@@ -98,7 +95,7 @@ class Lock:
 
             # A contender that loses its lease while it waits joins the queue again.
             while True:
-                lease = await Lease._grant(session, self._ttl, session.deadline(deadline), owner)
+                lease = await Lease._grant(session, self._ttl, session.deadline(deadline))
                 try:
                     self._holding = await self._contend(lease, until, deadline)
                 finally:
@@ -148,13 +145,21 @@ class Lock:
             )
 
     async def __aenter__(self) -> Self:
-        # An interrupt at the edge of a block skips its exit. Then the lease ends with this object.
-        if not await self._acquire(True, None, owner=self):
+        if not await self.acquire():
             raise LockTimeout(f"somebody else has the lock {self._prefix[:-1]!r}; try again later")
         return self
 
     async def __aexit__(self, kind: object, *_: object) -> None:
         await self._release(has_failed=kind is not None)
+
+    def _abandon(self, held: _Holding | None) -> None:
+        """Releases in the background what an interrupt has left half acquired or half released."""
+        if held is None:
+            return
+        if self._holding is held:
+            self._holding = None
+            self._claim = None
+        held.lease._abandon()
 
     def _held(self) -> _Holding:
         if self._holding is None:

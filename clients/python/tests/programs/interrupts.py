@@ -19,6 +19,10 @@ def interrupt_at_a_new_place(frame, event, function):
     if sys.version_info < (3, 11) and event == "call" and frame.f_lasti >= 0:
         return
 
+    # No context manager that is written in Python can handle an interrupt before the first line of its exit.
+    if event == "call" and frame.f_code is understudy.Lock.__exit__.__code__:
+        return
+
     is_with = event == "c_return" and function.__name__ == "__enter__" and frame.f_globals is not vars(threading)
     place = (event, frame.f_code, frame.f_lasti, frame.f_back.f_code, frame.f_back.f_lasti)
     if event in ("call", "c_return") and not is_with and place not in places:
@@ -58,7 +62,6 @@ for call in (read, hold):
 assert len(places) > 200
 
 while db.count(prefix("door/")):
-    gc.collect()
     time.sleep(0.1)
 other_thread.submit(db.close).result()
 print("done")
