@@ -99,8 +99,12 @@ class Lock:
                 try:
                     self._holding = await self._contend(lease, until, deadline)
                 finally:
-                    if self._holding is None:
-                        await lease._end(min(deadline, exit_deadline(session, has_failed=True)))
+                    try:
+                        if self._holding is None:
+                            await lease._end(min(deadline, exit_deadline(session, has_failed=True)))
+                    except BaseException:
+                        lease._abandon()
+                        raise
                 if self._holding or time.monotonic() >= until:
                     return self._holding is not None
         finally:
@@ -137,7 +141,11 @@ class Lock:
         finally:
             self._holding = None
             self._claim = None
-            await held.lease._end(min(deadline, exit_deadline(self._session, has_failed)))
+            try:
+                await held.lease._end(min(deadline, exit_deadline(self._session, has_failed)))
+            except BaseException:
+                held.lease._abandon()
+                raise
 
         if was_lost:
             raise LockLost(

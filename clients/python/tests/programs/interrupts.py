@@ -52,6 +52,10 @@ def hold():
         pass
 
 
+def give_up():
+    assert not db.lock("door/taken", ttl=600).acquire(blocking=False)
+
+
 # Python ignores an interrupt in a finalizer.
 sys.unraisablehook = lambda _: None
 gc.disable()
@@ -59,6 +63,8 @@ db.put("k", "v")
 for call in (read, hold):
     call()
     interrupt_everywhere(call)
+with db.lock("door/taken", ttl=600):
+    interrupt_everywhere(give_up)
 assert len(places) > 200
 
 while db.count(prefix("door/")):
