@@ -80,7 +80,10 @@ class FakeNode:
         yield kv.WatchResponse(position={"timeline": 1, "lsn": 9}, changes=[{"key": b"k"}]).SerializeToString()
 
     def _scan(self, request, context):
-        """Breaks after each entry."""
+        """Passes deleted keys before each entry, and breaks after it."""
+        assert ("understudy-scan-progress", "1") in context.invocation_metadata()
+        yield from [kv.ScanResponse(read_position={"lsn": 7}, reverse=request.reverse).SerializeToString()] * 2
+
         self.requests.append(request)
         keys = [key for key in (b"a", b"b", b"c") if key in Range(request.start, request.end)]
         entry = kv.Entry(key=keys[-1 if request.reverse else 0])

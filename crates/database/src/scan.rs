@@ -50,6 +50,8 @@ pub struct ScanRequest {
     pub entries_max: Option<u64>,
     pub order: Order,
     pub values: Values,
+    /// Also sends the pages that had only deleted keys, so that the caller can tell progress from a stall.
+    pub sends_empty_pages: bool,
     /// Gets the memory of each page when the caller takes that page.
     pub room: Room,
 }
@@ -61,7 +63,7 @@ impl From<KeyRange> for ScanRequest {
     }
 }
 
-/// A part of a scan. Only the first may be without entries: it tells at which position the range is empty.
+/// A part of a scan. Only the first may be without entries, unless [`ScanRequest::sends_empty_pages`] is set.
 #[derive(Debug, Clone)]
 pub struct Page {
     pub entries: Vec<Item>,
@@ -141,14 +143,16 @@ struct Rest {
     /// 0 at the end of the range, too.
     entries_left: u64,
     is_first: bool,
+    sends_empty_pages: bool,
     room: Room,
     history: Option<Hold>,
 }
 
 impl Rest {
-    fn new(ScanRequest { range, entries_max, order, values, room }: ScanRequest) -> Self {
+    fn new(ScanRequest { range, entries_max, order, values, sends_empty_pages, room }: ScanRequest) -> Self {
         let scan = Scan { order, values, ..Scan::new(range, PageLimit { entries_max: 0, bytes_max: 0 }) };
-        Self { scan, entries_left: entries_max.unwrap_or(u64::MAX), is_first: true, room, history: None }
+        let entries_left = entries_max.unwrap_or(u64::MAX);
+        Self { scan, entries_left, is_first: true, sends_empty_pages, room, history: None }
     }
 
     fn limit_next_page(&mut self, quota: Option<&Quota>) {
@@ -171,7 +175,7 @@ impl Rest {
             None => self.entries_left = 0,
         }
 
-        let is_sent = std::mem::take(&mut self.is_first) || !page.entries.is_empty();
+        let is_sent = std::mem::take(&mut self.is_first) || self.sends_empty_pages || !page.entries.is_empty();
         is_sent.then_some(Page { entries: page.entries, position: point.position, token: point.token })
     }
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
+use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 use tracing::Instrument;
 use understudy_api::error::Reason;
@@ -25,6 +26,8 @@ use crate::transport::pipeline::short_scan;
 
 /// A scan continues at another node when its node sends nothing for this long.
 const IDLE_MAX: Duration = Duration::from_secs(10);
+/// Asks for empty messages while the node passes deleted keys, which can take longer than [`IDLE_MAX`].
+const PROGRESS_HEADER: &str = "understudy-scan-progress";
 
 /// The pause before a scan continues after a failure.
 const RESUME_PAUSE: Duration = Duration::from_millis(50);
@@ -138,7 +141,10 @@ impl Part {
         }
 
         let reverse = request.reverse;
-        let mut stream = kv(link).scan(with_timeout(request, left)).await?.into_inner();
+        let mut request = with_timeout(request, left);
+        request.metadata_mut().insert(PROGRESS_HEADER, MetadataValue::from_static("1"));
+
+        let mut stream = kv(link).scan(request).await?.into_inner();
         let first = receive(&mut stream, Instant::now()).await?;
         let first = first.unwrap_or(v1::ScanResponse { reverse, ..v1::ScanResponse::default() });
         if first.reverse != reverse {

@@ -200,3 +200,19 @@ async fn a_cached_first_page_needs_no_thread_and_the_rest_follows_it() {
     let keys: Vec<_> = pages.into_iter().flat_map(|page| page.entries).map(|entry| entry.key).collect();
     assert_eq!(keys, (0..20).map(|index| format!("k{index:02}")).collect::<Vec<_>>());
 }
+
+#[tokio::test]
+async fn later_pages_of_deleted_keys_are_sent_only_on_request() {
+    let node = node_with_data().await;
+    let eventual = Consistency::Eventual { max_staleness_ms: None };
+    let point = node.reads.point("the scan", &eventual, Instant::now() + IDLE_MAX).await.unwrap();
+
+    for sends_empty_pages in [false, true] {
+        let mut rest = Rest::new(ScanRequest { sends_empty_pages, ..ScanRequest::default() });
+        let sent = ["a", "b"].map(|next| {
+            let page = ItemPage { entries: Vec::new(), next: Some(next.into()) };
+            rest.pass(page, &point, None).is_some()
+        });
+        assert_eq!(sent, [true, sends_empty_pages]);
+    }
+}

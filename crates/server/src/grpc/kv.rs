@@ -32,6 +32,8 @@ use super::watch;
 const STALENESS_MIN: Duration = Duration::from_millis(1);
 /// How long a scan in a pipeline waits to learn that its first page was the last.
 const SHORT_SCAN_END_WAIT: Duration = Duration::from_millis(500);
+/// Asks for empty messages while a scan passes deleted keys. Other callers may take one for the end, as a forwarding node does.
+const SCAN_PROGRESS_HEADER: &str = "understudy-scan-progress";
 
 /// The response to an acknowledged commit.
 pub(super) fn committed_to_wire(view: &NodeView, written: &Written) -> v1::CommitResponse {
@@ -206,12 +208,17 @@ impl DataService {
         self.read(call, consistency, here, there).await
     }
 
-    async fn answer_scan(&self, call: &Call, request: v1::ScanRequest) -> Result<Pages, RpcError> {
+    async fn answer_scan(
+        &self,
+        call: &Call,
+        request: v1::ScanRequest,
+        sends_empty_pages: bool,
+    ) -> Result<Pages, RpcError> {
         let consistency = read_consistency(&request.options.clone().unwrap_or_default())?;
         if self.database.forwards_read(forwarding_of_read(call, &consistency))? {
             Box::pin(scan::routed(self, call.clone(), request)).await
         } else {
-            self.scan_here(call, request, call.read_deadline()).await
+            self.scan_here(call, request, sends_empty_pages, call.read_deadline()).await
         }
     }
 
@@ -220,7 +227,7 @@ impl DataService {
         call: &Call,
         request: v1::ScanRequest,
     ) -> Result<v1::ScanResponse, Status> {
-        let mut pages = self.answer_scan(call, request).await?;
+        let mut pages = self.answer_scan(call, request, false).await?;
         let first = pages.try_next().await?.ok_or_else(|| RpcError::not_ready("the scan", "it stops"))?;
 
         // Only a stream can wait long for its next page, or deliver the entries before an error.
@@ -235,6 +242,7 @@ impl DataService {
         &self,
         call: &Call,
         request: v1::ScanRequest,
+        sends_empty_pages: bool,
         deadline: Instant,
     ) -> Result<Pages, RpcError> {
         for key in [&request.start, &request.end] {
@@ -252,6 +260,7 @@ impl DataService {
             entries_max: txn::limit(request.limit),
             order,
             values: txn::values(request.keys_only),
+            sends_empty_pages,
             room: call.room.clone(),
         };
         let pages = self.database.scan(&call.caller, scan, &consistency, deadline).await?;
@@ -274,7 +283,8 @@ impl v1::kv_server::Kv for DataService {
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let call = Call::of(&request)?;
-        Ok(Response::new(self.answer_scan(&call, request.into_inner()).await?))
+        let sends_empty_pages = request.metadata().contains_key(SCAN_PROGRESS_HEADER);
+        Ok(Response::new(self.answer_scan(&call, request.into_inner(), sends_empty_pages).await?))
     }
 
     async fn count(&self, request: Request<v1::CountRequest>) -> Result<Response<v1::CountResponse>, Status> {

@@ -104,6 +104,9 @@ class Router:
         isolation.check(self._shell_addresses)
 
         async def send(node: Node, via: Connection, headers: Headers) -> tuple[Stream, Any]:
+            if method == "Kv/Scan":
+                # Without empty messages, a node that passes many deleted keys looks stalled.
+                headers = [*headers, ("understudy-scan-progress", "1")]
             call = via.open(method, request.SerializeToString(), headers)
             stream = Stream(self._runtime, self._locator, node, via, call)
 

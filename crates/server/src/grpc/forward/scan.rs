@@ -69,7 +69,7 @@ async fn attempt(
     deadline: Instant,
 ) -> Result<Part, RpcError> {
     let Target::Primary(primary) = target else {
-        return Ok((service.scan_here(call, scan.clone(), deadline).await?, None));
+        return Ok((service.scan_here(call, scan.clone(), false, deadline).await?, None));
     };
 
     let limit = if scan.limit == 0 { PAGE_ENTRIES_MAX } else { scan.limit.min(PAGE_ENTRIES_MAX) };
