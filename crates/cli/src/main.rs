@@ -151,7 +151,9 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Get(mut args) => kv::get(&connect_to_read(&mut args.read).await?, output, args).await,
         Command::Put(args) => traced("put", async { kv::put(&connect().await?, output, args).await }).await,
         Command::Delete(args) => traced("delete", async { kv::delete(&connect().await?, output, args).await }).await,
-        Command::Scan(mut args) => kv::scan(&connect_to_read(&mut args.read).await?, output, args).await,
+        Command::Scan(mut args) => {
+            kv::scan(&connect_to_read(&mut args.read).await?, output, cli.global.timeout.is_some(), args).await
+        }
         Command::Changes(args) => undo::changes::run(&connect().await?, output, args).await,
         Command::Undo(args) => undo::run(&connect().await?, output, args).await,
         Command::Incr(args) => traced("incr", async { txn::increment(&connect().await?, output, args).await }).await,

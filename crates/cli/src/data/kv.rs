@@ -269,11 +269,11 @@ pub fn range_of(args: RangeArgs) -> Result<Scan, UsageError> {
 }
 
 /// Lists keys as a table, or as one JSON object per line.
-pub async fn scan(client: &Client, output: Output, mut args: ScanArgs) -> anyhow::Result<Exit> {
+pub async fn scan(client: &Client, output: Output, has_timeout: bool, mut args: ScanArgs) -> anyhow::Result<Exit> {
     args.read.warn_if_read_from_is_ignored();
     args.range.prefix = args.range.prefix.or(args.bare_prefix.take());
     if args.count {
-        return count(client, output, args).await;
+        return count(client, output, has_timeout, args).await;
     }
     let range = range_of(args.range)?.limit(args.limit).read(args.read.options());
     let range = if args.reverse { range.reverse() } else { range };
@@ -300,11 +300,13 @@ pub async fn scan(client: &Client, output: Output, mut args: ScanArgs) -> anyhow
     }
 }
 
-async fn count(client: &Client, output: Output, args: ScanArgs) -> anyhow::Result<Exit> {
-    let RangeArgs { prefix, start, end, keys } = args.range;
-    let key = |text: Option<String>| key_of(text.unwrap_or_default(), keys);
-    let keys = if prefix.is_some() { Keys::prefix(key(prefix)?) } else { Keys::range(key(start)?, key(end)?) };
-    let counted = client.count(keys, args.read.options()).await?;
+async fn count(client: &Client, output: Output, has_timeout: bool, args: ScanArgs) -> anyhow::Result<Exit> {
+    let range = range_of(args.range)?;
+    let counted = match has_timeout {
+        true => client.count(Keys::range(range.start().clone(), range.end().clone()), args.read.options()).await?,
+        false => client.count_or_scan(range.read(args.read.options())).await?,
+    };
+
     match output {
         Output::Table => print(&format!("{}\n", counted.count))?,
         Output::Json => print_json(&json!({

@@ -176,3 +176,14 @@ async fn the_longest_deadline_does_not_overflow() {
     assert!(client.commit_batch(vec![Commit::new().put("k", "v")]).await.unwrap()[0].is_ok());
     assert!(client.try_lock("l", HOUR).await.unwrap().is_some());
 }
+
+#[tokio::test]
+async fn a_scan_completes_a_count_that_outlasts_its_deadline() {
+    let (cluster, client) = start(1).await;
+    client.commit(Commit::new().put("a1", "v").put("a2", "v").put("b", "v")).await.unwrap();
+    cluster.delay_reads(0, HOUR);
+    let mut call = pin!(client.count_or_scan(Scan::prefix("a")));
+    assert_eq!(call.as_mut().now_or_never(), None);
+    skip(DEADLINE).await;
+    assert_eq!(call.await.unwrap().count, 2);
+}

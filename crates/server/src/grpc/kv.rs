@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Request, Response, Status};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::{convert, v1};
@@ -145,6 +145,16 @@ fn page_to_wire(page: Page, order: Order) -> v1::ScanResponse {
         read_position: Some(page.position.into()),
         token: convert::token_bytes(page.token),
     }
+}
+
+/// Explains a count that outlasts the client's deadline. An error of `count` at the same moment comes first.
+async fn count_until<T>(
+    deadline: Option<Instant>,
+    count: impl Future<Output = Result<T, RpcError>>,
+) -> Result<T, RpcError> {
+    let Some(deadline) = deadline else { return count.await };
+    let why = "the count is still reading its keys, as after a restart; repeat it, or give it a longer timeout";
+    timeout_at(deadline, count).await.map_err(|_| RpcError::new(Reason::NotReady, why))?
 }
 
 pub(super) type Pages = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
@@ -296,7 +306,8 @@ impl v1::kv_server::Kv for DataService {
 
         let here = |limit| async move {
             let _timed = self.telemetry.read(options.consistency());
-            let counted = self.database.count(&call.caller, range.clone(), consistency, call.within(limit)).await;
+            let counted = self.database.count(&call.caller, range.clone(), consistency, call.within(limit));
+            let counted = count_until(call.deadline, counted).await;
             let (count, position) = counted.inspect_err(|error| count_conflict(self.telemetry.instruments(), error))?;
             let token = token_at(&self.database.view(), position);
             Ok(v1::CountResponse { count, read_position: Some(position.into()), token })

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::timeout;
 use understudy_api::v1;
 use understudy_types::{Position, SessionToken};
 
@@ -12,6 +13,7 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::kv::keys::{Keys, check_keys};
 use crate::kv::read::{ReadOptions, parse_token};
+use crate::kv::scan::Scan;
 use crate::kv::series::Series;
 use crate::transport::call::{attempts, position};
 use crate::transport::nodes::kv;
@@ -19,6 +21,8 @@ use crate::transport::pipeline::txn_at;
 
 /// The keys that one commit of [`Client::delete_range`] deletes. Other commits wait while the primary collects them.
 const DELETE_KEYS_MAX: u64 = 2_000;
+/// If no scan begins this soon after a count has failed, the cause was an outage and not the size of the range.
+const SCAN_START_MAX: Duration = Duration::from_secs(5);
 
 /// The result of [`Client::count`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -145,6 +149,27 @@ impl Client {
         let v1::CountResponse { count, read_position, token } =
             self.read_within(self.options().deadline, options, send).await?;
         Ok(Counted { count, position: position(read_position), token: parse_token(&token) })
+    }
+
+    /// Like [`Client::count`] for all keys of `range`, but continues with a scan if the deadline passes, and so takes as long as
+    /// it needs. The first count after a restart reads its whole range.
+    ///
+    /// # Errors
+    /// As [`Client::count`] and [`crate::ScanStream::next`].
+    pub async fn count_or_scan(&self, range: Scan) -> Result<Counted, ClientError> {
+        let counted = self.count(Keys::range(range.start.clone(), range.end.clone()), range.options).await;
+        if !matches!(counted, Err(ClientError::Unavailable { .. })) {
+            return counted;
+        }
+        let Ok(Ok(mut keys)) = timeout(SCAN_START_MAX, self.scan(range.limit(0).keys_only())).await else {
+            return counted;
+        };
+
+        let mut count = 0;
+        while keys.next().await.transpose()?.is_some() {
+            count += 1;
+        }
+        Ok(Counted { count, position: keys.position(), token: keys.token() })
     }
 }
 

@@ -471,6 +471,8 @@ impl kv_server::Kv for Node {
     }
 
     async fn count(&self, _: Request<v1::CountRequest>) -> Result<Response<v1::CountResponse>, Status> {
+        let takes = self.world().await.nodes[self.me].read_delay;
+        tokio::time::sleep(takes).await;
         Err(Status::unimplemented("released servers lack this call"))
     }
 

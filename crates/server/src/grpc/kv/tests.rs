@@ -90,3 +90,16 @@ fn contradictory_read_fields_are_refused() {
         assert!(accepted.is_ok(), "{accepted:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_count_ends_only_at_the_deadline_of_its_client_and_says_what_to_do() {
+    let count = || async {
+        tokio::time::sleep(Duration::from_secs(3_600)).await;
+        Ok::<u64, RpcError>(7)
+    };
+    assert_eq!(count_until(None, count()).await.unwrap(), 7);
+
+    let error = count_until(Some(Instant::now()), count()).await.unwrap_err();
+    assert_eq!(error.reason, Reason::NotReady);
+    assert!(error.message.contains("longer timeout"), "{}", error.message);
+}
