@@ -12,7 +12,7 @@ use crate::admin::preferred::{StatusError, preferred_status};
 use crate::client::Client;
 use crate::error::ClientError;
 
-/// How long a restarted server may take by default to recover and to catch up.
+/// How long a restarted server may by default show no progress.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a rolling restart waits by default for a member that is not healthy.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -139,32 +139,40 @@ impl Client {
     }
 
     /// Restarts the server with this name, and waits until the new process does the work of the old one: for `timeout`, by default
-    /// 10 minutes. A primary first hands its role over.
+    /// until it has made no progress for 10 minutes. A primary first hands its role over.
     ///
     /// # Errors
     /// [`RestartError::Order`] when the server refuses, for example because it would not start again with its configuration.
     /// [`RestartError::NotBack`] after `timeout`.
     pub async fn restart(&self, name: &str, timeout: Option<Duration>) -> Result<Restarted, RestartError> {
-        let (began, timeout) = (Instant::now(), timeout.unwrap_or(RETURN_TIMEOUT));
+        let began = Instant::now();
         let before = self.preferred_status().await?;
         if member(&before, name).is_none() {
             return Err(RestartError::NoMember { name: name.to_owned() });
         }
         self.stop(name, v1::StopRequest { restart: true, ..v1::StopRequest::default() }).await?;
+
         let ordered = Instant::now();
+        let mut limit = timeout.unwrap_or(RETURN_TIMEOUT);
+        let mut progress = ReturnProgress::default();
         loop {
             sleep(PAUSE).await;
-            if self.preferred_status().await.is_ok_and(|status| is_back(name, &before, &status)) {
+            let status = self.preferred_status().await.unwrap_or_default();
+            if is_back(name, &before, &status) {
                 return Ok(Restarted { name: name.to_owned(), took: began.elapsed() });
             }
-            if ordered.elapsed() >= timeout {
-                return Err(RestartError::NotBack { name: name.to_owned(), timeout });
+
+            if timeout.is_none() && member(&status, name).is_some_and(|member| progress.advance(member)) {
+                limit = Duration::from_secs(ordered.elapsed().as_secs()) + RETURN_TIMEOUT;
+            }
+            if ordered.elapsed() >= limit {
+                return Err(RestartError::NotBack { name: name.to_owned(), timeout: limit });
             }
         }
     }
 
     /// Plans a restart of all members. `timeout` limits each wait: for the members to be healthy, by default 10 seconds, and for a
-    /// server to return, by default 10 minutes.
+    /// server to return, by default 10 minutes without progress.
     ///
     /// # Errors
     /// [`RestartError::Status`] when the members cannot be listed.
@@ -208,6 +216,27 @@ impl Client {
             member(status, name).is_some_and(|member| member.state() != v1::MemberState::Unreachable)
         };
         self.status().await.iter().any(|node| node.answer.as_ref().is_ok_and(hears))
+    }
+}
+
+/// The furthest that a restarted member has come. A seed that fails again and again therefore makes no progress.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct ReturnProgress {
+    seeded_bytes: u64,
+    apply_lsn: u64,
+}
+
+impl ReturnProgress {
+    /// Returns whether the member has come further.
+    fn advance(&mut self, member: &v1::MemberStatus) -> bool {
+        let before = *self;
+        if let Some(seed) = &member.seed {
+            self.seeded_bytes = self.seeded_bytes.max(seed.bytes_done);
+        }
+        if member.state() == v1::MemberState::Catchup {
+            self.apply_lsn = self.apply_lsn.max(member.apply_lsn);
+        }
+        *self != before
     }
 }
 
@@ -275,6 +304,21 @@ mod tests {
             check_healthy(&status).expect_err("refused").to_string(),
             "the cluster accepts no writes: an election"
         );
+    }
+
+    #[test]
+    fn only_a_seed_or_a_catch_up_that_gets_further_is_progress() {
+        let mut progress = ReturnProgress::default();
+        let seeded = [5, 5, 2, 6].map(|bytes_done| {
+            let seed = Some(v1::SeedStatus { bytes_done, ..v1::SeedStatus::default() });
+            progress.advance(&v1::MemberStatus { seed, ..v1::MemberStatus::default() })
+        });
+        assert_eq!(seeded, [true, false, false, true]);
+
+        let mut apply = |state, apply_lsn| progress.advance(&v1::MemberStatus { apply_lsn, ..member("b", state) });
+        assert!(apply(v1::MemberState::Catchup, 1));
+        assert!(!apply(v1::MemberState::Catchup, 1));
+        assert!(!apply(v1::MemberState::Streaming, 2));
     }
 
     #[test]
