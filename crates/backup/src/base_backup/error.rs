@@ -9,7 +9,7 @@ use crate::repository::RepositoryError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("cannot create a checkpoint of the store: {}", with_causes(.0))]
+    #[error("cannot copy the store: {}", with_causes(.0))]
     Checkpoint(#[from] CheckpointError),
     #[error(transparent)]
     Repository(#[from] RepositoryError),
