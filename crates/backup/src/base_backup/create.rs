@@ -1,16 +1,23 @@
 //! Stores a prepared backup in a repository. See the [parent module](super) for its steps.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use understudy_engine::{Clock, SystemClock};
 
 use super::batches::{Batches, CheckedFile};
 use super::error::BackupError;
 use super::prepare::{Prepared, backup_id};
 use super::throttle::Throttle;
+use crate::repository::holds::HOLD_TIME;
 use crate::repository::{BackupManifest, Put, Repository, RepositoryError};
+
+/// A backup writes a hold with all its files again after this many new ones, or after this time.
+pub(super) const RECENT_FILES_MAX: usize = 100;
+const HOLD_INTERVAL: Duration = Duration::from_secs(HOLD_TIME.as_secs() / 24);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Phase {
@@ -62,15 +69,29 @@ pub async fn store_backup(
     throttle: &Throttle,
     progress: &watch::Sender<Progress>,
 ) -> Result<BackupManifest, BackupError> {
-    let mut hold = take_hold(repository, &prepared.manifest, progress).await?;
+    let mut held_at = Instant::now();
+    // The first hold names all files but the recent ones.
+    let mut holds = vec![take_hold(repository, &prepared.manifest, progress).await?];
+    let mut recent = BackupManifest { files: Vec::new(), ..prepared.manifest.clone() };
+
     let stored = repository.reusable_objects().await?;
     let mut batches = Batches::new(&mut prepared, &stored, progress);
     let mut seen = BTreeSet::new();
     let mut uploads = JoinSet::new();
     while let Some(batch) = batches.next(&mut prepared).await? {
-        let previous = std::mem::replace(&mut hold, take_hold(repository, &prepared.manifest, progress).await?);
-        // A hold that remains ends after a day.
-        drop(repository.remove_hold(&previous).await);
+        recent.files.extend(batch.iter().map(|file| file.entry.clone()));
+        let (held, replaced) = if recent.files.len() > RECENT_FILES_MAX || held_at.elapsed() >= HOLD_INTERVAL {
+            held_at = Instant::now();
+            recent.files.clear();
+            (&prepared.manifest, std::mem::take(&mut holds))
+        } else {
+            (&recent, holds.split_off(1))
+        };
+        holds.push(take_hold(repository, held, progress).await?);
+        for name in replaced {
+            // A hold that remains ends after a day.
+            drop(repository.remove_hold(&name).await);
+        }
 
         for CheckedFile { entry, path, crc } in batch {
             // The list is older than the hold of this file.

@@ -12,7 +12,7 @@ use understudy_types::{
     Incarnation, Lsn, NodeId, Position, SegmentSize, SystemId, TimelineId, TimelineSwitch, WatchExt,
 };
 
-use super::create::{Progress, store_backup};
+use super::create::{Progress, RECENT_FILES_MAX, store_backup};
 use super::expire::{Expired, ExpiryRule, expire};
 use super::prepare::Prepared;
 use super::transfer::{receive_backup, send_backup};
@@ -218,18 +218,28 @@ async fn a_second_backup_stores_only_what_changed() {
 }
 
 #[tokio::test]
-async fn a_backup_in_several_batches_names_all_files_and_leaves_one_hold() {
-    let fixture = Fixture::new();
-    let mut prepared = unhashed(prepared(fixture.dir.path(), 1, &["a", "b", "c", "d"]));
-    prepared.unhashed.iter_mut().for_each(|(_, size)| *size = 1 << 30);
-    let manifest = store(&fixture.repository, prepared).await.unwrap();
+async fn a_backup_in_many_batches_holds_all_files_and_rewrites_only_the_recent_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = Repository::in_store(std::sync::Arc::new(FaultyStore::default()), SYSTEM);
+    let names: Vec<String> = (0..RECENT_FILES_MAX + 4).map(|number| format!("file{number:04}")).collect();
+    let mut prepared = prepared(dir.path(), 1, &[]);
+    for name in &names {
+        std::fs::write(prepared.dir.join(name), name).unwrap();
+        prepared.unhashed.push((name.clone(), 1 << 30));
+    }
+    let manifest = store(&repository, prepared).await.unwrap();
+    assert!(manifest.files.iter().map(|file| file.digest).eq(names.iter().map(|name| digest(name))));
 
-    let digests = ["a", "b", "c", "d"].map(digest);
-    assert!(manifest.files.iter().map(|file| file.digest).eq(digests));
-    assert_eq!(fixture.objects().await, digests.into());
-    let announcement = fixture.repository.announce_expiry().await.unwrap();
-    let holds = fixture.repository.holds(&announcement).await.unwrap().active.readable;
-    assert!(holds.iter().map(|hold| &hold.files).eq([&manifest.files]));
+    let announcement = repository.announce_expiry().await.unwrap();
+    let holds = repository.holds(&announcement).await.unwrap().active.readable;
+    let mut sizes: Vec<usize> = holds.iter().map(|hold| hold.files.len()).collect();
+    sizes.sort_unstable();
+    assert_eq!(sizes, [3, RECENT_FILES_MAX + 1]);
+
+    // As if the backup had been killed before its end.
+    repository.remove_manifest(&manifest.id).await.unwrap();
+    expire(&repository, &[], KEEP_ONE).await.unwrap();
+    assert_eq!(repository.objects().await.unwrap().len(), names.len());
 }
 
 #[tokio::test]

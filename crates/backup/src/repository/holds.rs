@@ -17,8 +17,9 @@
 //! 5 repeats 2, and checks that all files exist
 //! ```
 //!
-//! A backup learns the digests of new files in batches. For each batch it repeats steps 1 and 2, and then removes its previous hold:
-//! no running expiry has missed the new one.
+//! A backup learns the digests of new files in batches. For each batch it repeats steps 1 and 2, usually with only the recent files,
+//! and then removes the holds that the new one covers: no running expiry has missed it. Two holds remain at most, because an expiry
+//! must read them all.
 //!
 //! To remove a backup, an expiry first writes a hold with its manifest, and then removes the manifest. Its files and its WAL
 //! are therefore kept for another day, so that a restore from it can finish.
@@ -29,7 +30,7 @@
 //! | it announces itself after that | the hold was written before, so the expiry sees it |
 //! | the manifest is written while an expiry lists | the hold of the backup exists for a day, longer than any list takes |
 //! | two expiries, one of which removes a backup | the other lists manifests first: if it misses the manifest, it finds the hold |
-//! | a backup takes longer than a day | it writes its hold again for each batch |
+//! | a backup takes longer than a day | it writes a hold with all its files every hour |
 //! | a backup is killed | its hold keeps what it stored, and the next backup goes on from there |
 //! | a backup is suspended for longer than a day | step 5 finds what is missing, and removes the manifest again |
 //! | an expiry is killed | its announcement remains; a backup waits [`EXPIRY_TIME_MAX`] and removes it |
