@@ -117,6 +117,14 @@ async fn check_scans_and_counts(cluster: &Cluster, stream: &mut Stream, channel:
         let entries: Vec<_> = client.scan(scan.limit(9)).await?.into_stream().try_collect().await?;
         assert_eq!(entries.len(), expected);
     }
+
+    // Nothing is cached between large values, so the first page ends among the deleted keys.
+    let jobs = || (0..700).map(|number| format!("x1/{number:03}"));
+    client.commit(jobs().fold(Commit::new(), |commit, job| commit.put(job, "job"))).await?;
+    client.commit(jobs().take(699).fold(Commit::new(), |commit, job| commit.delete(job))).await?;
+    let head = Call::Scan(v1::ScanRequest { start: "x1/".into(), limit: 1, ..Default::default() });
+    let Answer::Scan(page) = stream.call(0, head).await?? else { bail!("no scan") };
+    ensure!(page.entries.len() == 1 && page.entries[0].key == "x1/699" && page.read_position.is_some());
     Ok(())
 }
 

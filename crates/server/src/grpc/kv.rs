@@ -30,7 +30,7 @@ use super::watch;
 
 /// The smallest limit for the age of data.
 const STALENESS_MIN: Duration = Duration::from_millis(1);
-/// How long a scan in a pipeline waits to learn that its first page was the last.
+/// How long a scan in a pipeline waits to learn that a page was the last.
 const SHORT_SCAN_END_WAIT: Duration = Duration::from_millis(500);
 /// Asks for empty messages while a scan passes deleted keys. Other callers may take one for the end, as a forwarding node does.
 const SCAN_PROGRESS_HEADER: &str = "understudy-scan-progress";
@@ -238,11 +238,16 @@ impl DataService {
         request: v1::ScanRequest,
     ) -> Result<v1::ScanResponse, Status> {
         let mut pages = self.answer_scan(call, request, false).await?;
-        let first = pages.try_next().await?.ok_or_else(|| RpcError::not_ready("the scan", "it stops"))?;
+        let mut page = pages.try_next().await?.ok_or_else(|| RpcError::not_ready("the scan", "it stops"))?;
 
         // Only a stream can wait long for its next page, or deliver the entries before an error.
-        if let Ok(None) = timeout(SHORT_SCAN_END_WAIT, pages.next()).await {
-            return Ok(first);
+        while let Ok(next) = timeout(SHORT_SCAN_END_WAIT, pages.next()).await {
+            match next {
+                None => return Ok(page),
+                // The first page may have ended in a long run of deleted keys.
+                Some(Ok(next)) if page.entries.is_empty() => page = next,
+                Some(Ok(_) | Err(_)) => break,
+            }
         }
         let why = "the scan needs more than one message; lower its limit, or call Kv.Scan outside the pipeline";
         Err(RpcError::new(Reason::LimitExceeded, why).into())
