@@ -6,7 +6,7 @@ import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import { ClientError, Status, createChannel, createClient } from "nice-grpc";
 import { Compare, Durability, KvDefinition } from "./generated/understudy/v1/kv.js";
-import type { Change, DeepPartial, Keys, Position, Txn, TxnResponse } from "./generated/understudy/v1/kv.js";
+import type { Change, DeepPartial, Entry, Keys, Position, Txn, TxnResponse } from "./generated/understudy/v1/kv.js";
 import { LeasesDefinition } from "./generated/understudy/v1/lease.js";
 
 const channel = createChannel(`ipv4:${process.argv[2]}`, undefined, {
@@ -52,7 +52,13 @@ async function* watch(keys: Keys, after: Position | undefined): AsyncGenerator<C
   }
 }
 
-/** Waits for all older keys under `name/`. A paused holder can lose its lock, so each write needs the guard. */
+/** Skips the application's own keys. A contender that was overwritten without its lease keeps its place. */
+function isContender({ key, info }: Entry, prefix: Buffer): boolean {
+  const rest = key.subarray(prefix.length).toString();
+  return info!.lease ? /^-?[0-9a-f]+$/i.test(rest) : /^[0-9a-f]{16}$/i.test(rest) && info!.writeCount > 1n;
+}
+
+/** Waits for older contenders under `name/`. A paused holder can lose its lock, so each write needs the guard. */
 async function withLock<T>(name: string, work: (guard: Compare) => Promise<T>): Promise<T> {
   const { lease } = await once((requestId) => leases.grant({ requestId, ttl: { seconds: 15n } }));
   const renewal = setInterval(() => void leases.keepAlive({ lease }).catch(console.error), 5000);
@@ -62,10 +68,15 @@ async function withLock<T>(name: string, work: (guard: Compare) => Promise<T>): 
     const keys = { prefix: Buffer.from(`${name}/`) };
     for (;;) {
       const { results, position } = await run({ then: [{ range: { keys, keysOnly: true } }] });
-      const queue = results[0].range!.entries.map((entry) => entry.info!.createdLsn);
-      if (!queue.includes(createdLsn)) throw new Error(`the lease ended during the wait for ${name}`);
-      if (queue.every((other) => other >= createdLsn)) return await work(Compare.create({ keys: { key }, createdLsn }));
-      for await (const change of watch(keys, position)) if (!change.value) break;
+      const queue = results[0].range!.entries.filter((entry) => isContender(entry, keys.prefix));
+      if (!queue.some(({ info }) => info!.createdLsn === createdLsn)) throw new Error(`the lease for ${name} ended`);
+      const older = queue.filter(({ info }) => info!.createdLsn < createdLsn);
+      if (older.length === 0) return await work(Compare.create({ keys: { key }, createdLsn }));
+      const stuck = older.find(({ info }) => !info!.lease && !info!.ttl);
+      if (stuck) throw new Error(`the key ${stuck.key.toString()} blocks the lock and never expires; delete the key`);
+      const wakeUp = watch(keys, position);
+      await wakeUp.next();
+      await wakeUp.return();
     }
   } finally {
     clearInterval(renewal);

@@ -249,6 +249,8 @@ async fn a_plain_python_stub_on_a_node_that_survives_sees_no_error_through_a_fai
 
 /// The first visit of the example in TypeScript, which must wait for a lock of the Rust client.
 async fn visit_behind_a_lock(client: &Client, visitor: &mut Script) -> Result<()> {
+    // A key without a lease holds no lock, even if its name looks like that of a contender.
+    client.put("locks/visits/1798818147710920", "data").await?;
     let lock = client.lock("locks/visits", WAIT_MAX).await?;
     let mut queue = client.watch(Watch::new(Keys::prefix("locks/visits/"))).await?;
     visitor.send(1).await?;
