@@ -259,7 +259,7 @@ async fn the_examples_in_the_grpcurl_document_work() -> Result<()> {
     let grpcurl = requires::tool("grpcurl", "UNDERSTUDY_GRPCURL")?;
     let compose = Compose::for_test("grpcurl")?;
     let cluster = compose.cluster()?;
-    cluster.wait_settled().await.with_context(|| compose.logs())?;
+    let primary = cluster.wait_settled().await.with_context(|| compose.logs())?;
     let folder = grpcurl.parent().context("the folder of grpcurl")?;
     let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap_or_default());
     let text = std::fs::read_to_string(workspace().join("docs/guide/grpcurl.md")).context("the cookbook")?;
@@ -272,6 +272,17 @@ async fn the_examples_in_the_grpcurl_document_work() -> Result<()> {
         ensure!(!output.trim().is_empty(), "{block}\nprinted nothing");
         Ok(())
     };
+
+    // A standby takes writes without any setting.
+    for standby in NODES.into_iter().filter(|name| *name != primary) {
+        let mut put = Command::new(&grpcurl);
+        put.args(["-plaintext", "-d", r#"{"operations": [{"put": {"key": "YW55", "value": "bm9kZQ=="}}]}"#]);
+        let answer = run(put.arg(compose.address(standby)).arg("understudy.v1.Kv/Commit"))?;
+        ensure!(answer.contains("\"position\""), "{standby} answers {answer}");
+    }
+    let stored = understudy(&compose.address(&primary), &["get", "any"])?;
+    ensure!(stored.trim() == "node", "the primary has {stored}");
+
     for block in blocks {
         // One of them moves the primary.
         let primary = cluster.wait_settled().await.with_context(|| compose.logs())?;
