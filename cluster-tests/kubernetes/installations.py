@@ -53,7 +53,7 @@ def standby(common: Values) -> None:
 
     east.ask("put", "key", "moved")
     east.inside("demote")
-    assert "nothing is lost" in west.inside("promote")
+    assert "nothing is lost" in west.inside("promote", "--replace")
     east.uninstall()
 
     west.upgrade(standbyOf={}, replicas=3, backup={"url": "s3://backups/west"})
