@@ -62,6 +62,7 @@ struct Next {
     bytes: usize,
     /// That of one answer, which then stands for the whole message.
     grant: Option<Grant>,
+    follows_full_message: bool,
 }
 
 /// The calls whose answers the connection has not taken yet.
@@ -135,12 +136,18 @@ impl Outbox {
         let mut next = self.next.lock();
         if next.bytes + bytes > MESSAGE_BYTES_MAX {
             self.send(&mut next);
+            next.follows_full_message = true;
         }
         next.answers.push(answer);
         next.bytes += bytes;
         if let Some(grant) = ticket.room.take() {
             next.grant = Some(grant);
         }
+    }
+
+    /// Whether a message has become full since the last call or flush.
+    pub fn has_filled_message(&self) -> bool {
+        std::mem::take(&mut self.next.lock().follows_full_message)
     }
 
     pub fn flush(&self) {
@@ -153,7 +160,7 @@ impl Outbox {
     }
 
     fn send(&self, next: &mut Next) {
-        let Next { answers, bytes, grant } = std::mem::take(next);
+        let Next { answers, bytes, grant, .. } = std::mem::take(next);
         if answers.is_empty() {
             return;
         }
@@ -239,6 +246,17 @@ mod tests {
         assert!(outbox.poll_room(&mut context).is_pending());
         assert_eq!(reasons(&mut frames).len(), PIPELINE_CALLS_MAX);
         assert!(outbox.poll_room(&mut context).is_ready());
+    }
+
+    #[test]
+    fn a_full_message_is_sent_without_a_flush_and_reported_once() {
+        let (outbox, mut frames) = outbox(1 << 20);
+        let filled = [MESSAGE_BYTES_MAX / 2, MESSAGE_BYTES_MAX / 2, 1].map(|bytes| {
+            answer(&outbox, value(bytes));
+            outbox.has_filled_message()
+        });
+        assert_eq!(filled, [false, true, false]);
+        assert_eq!(reasons(&mut frames), ["ok"]);
     }
 
     #[test]

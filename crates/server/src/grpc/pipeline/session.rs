@@ -42,7 +42,13 @@ pub(super) async fn run(dispatcher: Dispatcher, check_caller: CallerCheck, messa
         }
         // With Tokio's budget, most of a large group would be polled in vain, again and again. The limit of calls bounds
         // this work instead.
-        while let Poll::Ready(Some(())) = unconstrained(work.next()).poll_unpin(context) {}
+        while let Poll::Ready(Some(())) = unconstrained(work.next()).poll_unpin(context) {
+            // The connection gets its turn, so that the client decodes this message while the next one is made.
+            if outbox.has_filled_message() {
+                context.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+        }
         outbox.flush();
         if work.is_empty() && (refusal.is_some() || inbox.end.is_some()) { Poll::Ready(()) } else { Poll::Pending }
     })
