@@ -101,13 +101,14 @@ impl Engine {
     async fn append(&self, entry: Entry, deadline: Instant) -> Result<Decision, CommitError> {
         let session = self.shared().session().ok_or(CommitError::NotPrimary)?;
         let since = Some(self.shared().clock.monotonic());
-        let (reply, awaited) = reply::channel(Waiter { since, ..Waiter::placeholder() });
+        let is_for_archive = matches!(entry, Entry::Noop | Entry::Filler { .. });
+        let waiter = Waiter { since, is_for_archive, ..Waiter::placeholder() };
+        let (reply, awaited) = reply::channel(waiter);
         let queued = Queued { entry, bytes: 0, reply, queued: None };
         session.queue.push([queued], self.shared().unconfirmed_bytes());
         let decision = awaited.decided(&session.visible, deadline).await?;
         if let Decision::Appended { position, .. } | Decision::AlreadyDone { position, .. } = decision {
-            let waiter = Waiter { position, since, ..Waiter::placeholder() };
-            self.wait_for_acknowledgement(&session, waiter, false, deadline).await?;
+            self.wait_for_acknowledgement(&session, Waiter { position, ..waiter }, false, deadline).await?;
         }
         Ok(decision)
     }

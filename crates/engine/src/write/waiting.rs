@@ -67,7 +67,7 @@ pub enum CancelWaiting {
 impl CancelWaiting {
     pub(crate) fn includes(self, waiter: &Waiter) -> bool {
         match self {
-            Self::All => true,
+            Self::All => !waiter.is_for_archive,
             Self::Request(id) => waiter.request_id == Some(id),
         }
     }
@@ -81,13 +81,15 @@ pub(crate) struct Waiter {
     pub request_id: Option<RequestId>,
     /// On the monotonic clock of the engine; `None` if unknown.
     pub since: Option<Instant>,
+    /// The record ends a segment. Its wait is never cancelled, which would delay the archive or fail a demotion.
+    pub is_for_archive: bool,
 }
 
 impl Waiter {
     /// A placeholder, until the position of the commit is known.
     pub(crate) const fn placeholder() -> Self {
         let position = Position::new(understudy_types::TimelineId::NONE, Lsn::INVALID);
-        Self { position, level: DurabilityLevel::On, request_id: None, since: None }
+        Self { position, level: DurabilityLevel::On, request_id: None, since: None, is_for_archive: false }
     }
 }
 

@@ -173,6 +173,24 @@ async fn a_cancelled_wait_ends_as_unknown_and_the_commit_stays() {
     assert!(on.await.unwrap().is_ok());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelling_all_waits_lets_a_segment_end_for_the_archive() {
+    let disk = Disk::new();
+    let engine = disk.open_primary();
+    start_each(&engine, &[DurabilityLevel::On]).await;
+    let switching = tokio::spawn({
+        let engine = engine.clone();
+        async move { tokio::try_join!(engine.mark_time(deadline()), engine.switch_segment(deadline())) }
+    });
+    wait_for_count(&engine, 3).await;
+
+    assert_eq!(engine.cancel_waiting(CancelWaiting::All), 1);
+
+    let safe = follow_flush(&engine);
+    assert!(matches!(switching.await.unwrap(), Ok(((), Some(_)))));
+    safe.abort();
+}
+
 /// A failed precondition waits until the commit that it depends on is safe. This wait can be cancelled, too, and
 /// nothing is written then.
 #[tokio::test(flavor = "multi_thread")]
