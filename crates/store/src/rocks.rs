@@ -449,9 +449,14 @@ impl Store for RocksStore {
 
     fn flush(&self) -> Result<Position, StoreError> {
         self.check_sweeper()?;
-        writable::flush(&self.db).map_err(self.failed("flush"))?;
-        self.refresh_durable_horizon()?;
-        self.durable_applied()
+        let wanted = self.read_applied(ReadTier::All)?;
+        loop {
+            writable::flush(&self.db).map_err(self.failed("flush"))?;
+            let durable = self.durable_applied()?;
+            if durable.lsn >= wanted.lsn {
+                return self.refresh_durable_horizon().map(|()| durable);
+            }
+        }
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<Position, StoreError> {

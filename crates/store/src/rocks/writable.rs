@@ -47,7 +47,8 @@ pub(super) fn write(db: &DB, batch: WriteBatch) -> Result<Duration, rocksdb::Err
     Ok(waited)
 }
 
-/// Flushes all column families atomically, and waits until they are on disk.
+/// Flushes all column families atomically. The caller must read back what is on disk: RocksDB 11.8 mixes up the memtables of the
+/// families, and may wait only for an earlier flush that still runs. The same holds for the flush with which it closes.
 pub(super) fn flush(db: &DB) -> Result<(), rocksdb::Error> {
     wait_until_writable(db)?;
     let mut options = FlushOptions::default();

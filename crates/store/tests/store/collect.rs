@@ -102,6 +102,7 @@ impl Node {
             Step::Flush => drop(self.store().flush().unwrap()),
             Step::Compact => self.store().compact(),
             Step::Reopen => {
+                self.store().flush().unwrap();
                 drop(self.store.take());
                 self.store = Some(open(self.dir.path()));
             }

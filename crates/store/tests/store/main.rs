@@ -6,6 +6,7 @@ mod checkpoint;
 mod collect;
 mod common;
 mod damage;
+mod flush;
 mod full_disk;
 mod model;
 mod queues;

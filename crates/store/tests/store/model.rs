@@ -83,6 +83,7 @@ proptest! {
                 }
                 Step::Flush => prop_assert_eq!(rocks.flush().unwrap(), model.flush().unwrap()),
                 Step::Reopen => {
+                    rocks.flush().unwrap();
                     drop(store.take());
                     store = Some(open(dir.path()));
                 }

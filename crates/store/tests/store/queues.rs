@@ -176,6 +176,7 @@ fn scans_between_writes_and_compactions_behave_like_the_model() {
                     store.compact();
                 }
                 1 => {
+                    store.flush().unwrap();
                     drop(store);
                     store = RocksStore::open(&config).unwrap();
                 }

@@ -141,6 +141,7 @@ fn counts_equal_scans_under_writes_collections_restarts_and_seeds() {
                 dir = root.path().join(life.to_string());
                 store.checkpoint(&dir).unwrap();
             }
+            store.flush().unwrap();
             drop(store);
             store = open(&dir, bytes_max);
         }
