@@ -74,6 +74,7 @@ pub fn build_machine(_: &Docker) -> Result<()> {
 
 /// Gives an image the downloaded RocksDB at its path on this machine, where the binaries of the tests look for it.
 fn add_rocksdb(base: &str, tag: &str) -> Result<()> {
+    rocksdb::check_usable_in_containers()?;
     let context = cargo::target_dir().join("image-rocksdb");
     let root = context.join("root");
     files::fresh_dir(&root)?;

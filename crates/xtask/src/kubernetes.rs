@@ -8,9 +8,10 @@ use anyhow::{Context, Result, ensure};
 
 use crate::cargo::{self, Profile};
 use crate::prerequisites::{self, answers, etcd, from_conda_forge, tools_dir};
-use crate::releases;
+use crate::{releases, rocksdb};
 
 pub fn run(options: &[OsString]) -> Result<ExitCode> {
+    Profile::Heavy.prepare()?;
     let tools = install()?;
     Profile::Heavy.build(&["understudy", "understudy-writer"])?;
 
@@ -34,6 +35,7 @@ pub fn helm() -> Result<Option<PathBuf>> {
 /// Installs what a node of Kubernetes needs. Returns the directories of the binaries, in the format of `PATH`.
 pub fn install() -> Result<OsString> {
     ensure!(prerequisites::user_id()? == 0, "a kubelet needs root: run the task as root");
+    rocksdb::check_usable_in_containers()?;
     prerequisites::for_networks()?;
 
     let packages = [

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::cargo::{self, target_dir, workspace_root};
 use crate::{files, prerequisites};
@@ -31,6 +31,18 @@ pub fn prefer_download(command: &mut Command) {
     if download_dir().join(SHARED).is_file() {
         command.env("ROCKSDB_LIB_DIR", download_dir());
     }
+}
+
+/// The binaries of the tests load the downloaded library by its whole path, also in a container.
+pub fn check_usable_in_containers() -> Result<()> {
+    let library = download_dir().join(SHARED);
+    let is_hidden = ["/tmp", "/var/tmp"].iter().any(|dir| library.starts_with(dir));
+    ensure!(
+        !is_hidden || !library.is_file(),
+        "containers have their own temporary directories, and cannot load RocksDB from {}; choose another CARGO_TARGET_DIR",
+        target_dir().display()
+    );
+    Ok(())
 }
 
 /// The files that a binary of the tests loads from the target directory. There are none if RocksDB was compiled.
