@@ -211,6 +211,7 @@ impl RocksStore {
         Ok(())
     }
 
+    /// Only for a store that was just opened: beside another flush, only the applied position is sure to reach the disk.
     fn write_format(&self, system_id: SystemId) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
         batch.put_cf(&self.family(options::META), META_FORMAT, encode_format(self.has_metadata(), system_id));
@@ -449,14 +450,9 @@ impl Store for RocksStore {
 
     fn flush(&self) -> Result<Position, StoreError> {
         self.check_sweeper()?;
-        let wanted = self.read_applied(ReadTier::All)?;
-        loop {
-            writable::flush(&self.db).map_err(self.failed("flush"))?;
-            let durable = self.durable_applied()?;
-            if durable.lsn >= wanted.lsn {
-                return self.refresh_durable_horizon().map(|()| durable);
-            }
-        }
+        writable::flush(&self.db).map_err(self.failed("flush"))?;
+        self.refresh_durable_horizon()?;
+        self.durable_applied()
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<Position, StoreError> {

@@ -9,9 +9,11 @@
 use std::time::{Duration, Instant};
 
 use rocksdb::properties::IS_WRITE_STOPPED;
-use rocksdb::{DB, ErrorKind, FlushOptions, WriteBatch, WriteOptions};
+use rocksdb::{DB, ErrorKind, FlushOptions, ReadTier, WriteBatch, WriteOptions};
 
-use crate::rocks::options::{DATA, META, REQUESTS};
+use crate::rocks::META_APPLIED;
+use crate::rocks::encoding::decode_position;
+use crate::rocks::options::{DATA, META, REQUESTS, from_tier};
 use crate::rocks::tuning::WRITE_STALL_POLL_INTERVAL;
 
 /// Waits while RocksDB would make a write wait, and fails while it refuses writes. Must precede each write and flush.
@@ -47,12 +49,25 @@ pub(super) fn write(db: &DB, batch: WriteBatch) -> Result<Duration, rocksdb::Err
     Ok(waited)
 }
 
-/// Flushes all column families atomically. The caller must read back what is on disk: RocksDB 11.8 mixes up the memtables of the
-/// families, and may wait only for an earlier flush that still runs. The same holds for the flush with which it closes.
+/// Flushes all column families atomically, and waits until the applied position is on disk.
+///
+/// RocksDB 11.8 mixes up the memtables of the families, and may wait only for an earlier flush that still runs. The same holds for
+/// the flush with which it closes.
 pub(super) fn flush(db: &DB) -> Result<(), rocksdb::Error> {
-    wait_until_writable(db)?;
     let mut options = FlushOptions::default();
     options.set_wait(true);
-    let families = [DATA, REQUESTS, META].map(|name| db.cf_handle(name).expect("opened with the store"));
-    db.flush_cfs_opt(&families.each_ref(), &options)
+    let [data, requests, meta] = [DATA, REQUESTS, META].map(|name| db.cf_handle(name).expect("opened with the store"));
+    let applied = |tier| {
+        let stored = db.get_cf_opt(&meta, META_APPLIED, &from_tier(tier));
+        stored.map(|stored| Some(decode_position(&stored?)?.lsn))
+    };
+
+    let wanted = applied(ReadTier::All)?;
+    loop {
+        wait_until_writable(db)?;
+        db.flush_cfs_opt(&[&data, &requests, &meta], &options)?;
+        if applied(ReadTier::Persisted)? >= wanted {
+            return Ok(());
+        }
+    }
 }
