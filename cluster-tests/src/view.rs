@@ -96,6 +96,11 @@ impl View {
         primary.writable && same_timeline && self.both_report_streaming(primary, name) && is_listed(primary, name)
     }
 
+    /// Whether the primary has a sync list without this node.
+    pub fn is_unlisted(&self, name: &str) -> bool {
+        self.primary().is_some_and(|primary| primary.sync.is_some() && !is_listed(primary, name))
+    }
+
     /// The reason why the current election is blocked, if it is.
     pub fn blocked(&self) -> Option<String> {
         let elections = self.answers.values().filter_map(|answer| answer.election.as_ref());

@@ -72,6 +72,12 @@ impl Cluster {
         self.wait_for("a settled cluster", WAIT_MAX, |view| view.settled(&names, self.listed)).await
     }
 
+    /// Waits until a node has left the sync list. That takes seconds if it was the Raft leader.
+    pub async fn wait_unlisted(&self, name: &str) -> Result<()> {
+        let what = format!("{name} to be off the sync list");
+        self.wait_for(&what, WAIT_MAX, |view| view.is_unlisted(name).then_some(())).await
+    }
+
     /// Waits until a node is streaming and in the sync list again.
     pub async fn wait_rejoined(&self, name: &str, timeout: Duration) -> Result<()> {
         self.wait_for(&format!("{name} to stream and be in the sync list"), timeout, |view| {

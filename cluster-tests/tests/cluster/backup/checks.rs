@@ -88,7 +88,12 @@ async fn the_next_backup_restores_whole_whatever_object_is_damaged_or_deleted() 
 async fn the_scheduled_check_mends_the_repository_without_an_operator() -> Result<()> {
     let cluster = Cluster::start(&Options::default()).await?;
     let archive = Archive::begin(&cluster).await?;
-    wait_for_health(&cluster, "an empty repository", |health| !health.failing).await?;
+    // A standby makes the backup, and learns of the repository from the primary.
+    let all_know = |view: &View| {
+        let knows = |name: &String| (!view.answer(name)?.repository_health()?.failing).then_some(());
+        cluster.names().iter().try_for_each(knows)
+    };
+    cluster.wait_for("all nodes to know of the empty repository", WAIT_MAX, all_know).await?;
     at(&cluster, &["backup", "create"]).await?;
     let status = at(&cluster, &["status"]).await?;
     ensure!(!status.contains("not possible"), "{status}");

@@ -311,7 +311,8 @@ async fn no_way_to_a_copy_changes_the_repository_or_the_doctor() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_from_a_mirror_says_what_it_lacks_and_fences_only_with_the_printed_command() -> Result<()> {
     let (cluster, _archive) = with_backup(&one_node()).await?;
-    shell(&cluster, "cp -a archive mirror")?;
+    // The server's temporary files may vanish during a copy.
+    eventually("a whole copy", async || shell(&cluster, "rm -rf mirror; cp -a archive mirror")).await?;
     at(&cluster, &["put", "second", "value"]).await?;
     at(&cluster, &["config", "set", "backup_keep=90"]).await?;
     let copy_note = "grep -q 'backup_keep\": *90' archive/*/fate/*.seen; cp -a archive/*/fate mirror/*/";

@@ -61,10 +61,11 @@ async fn a_reverted_standby_is_not_promoted_and_comes_back_with_the_primary() ->
     // INV-NO-REVERT. Only the witness knows that the standby has acknowledged more than it has now.
     let (mut scenario, _, standby) = pair_with_witness().await?;
     take_live_snapshot(&mut scenario, &standby).await?;
-    let snapshot_is_old = scenario.cluster.view().await.applied()[&standby];
+    let primary = scenario.primary().await?;
+    let snapshot_is_old = scenario.cluster.client(&primary, WAIT_MAX).replication().await?.end_lsn;
     let witness_knows = |view: &View| {
         let seen = member(view.answer("n3")?, &standby)?;
-        (seen.apply_lsn >= snapshot_is_old.get()).then_some(())
+        (seen.apply_lsn >= snapshot_is_old).then_some(())
     };
     scenario.cluster.wait_for("the witness to hear of the standby", WAIT_MAX, witness_knows).await?;
     let other = scenario.cluster.with_data().into_iter().find(|name| *name != standby).context("two nodes")?;

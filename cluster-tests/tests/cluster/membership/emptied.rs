@@ -62,11 +62,7 @@ async fn an_emptied_node_never_votes_bootstraps_or_counts() -> Result<()> {
     scenario.cluster.exclude(&emptied);
     scenario.cluster.wait_for_log(&emptied, "lost its data directory").await?;
     scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await?;
-    let listed = |view: &cluster_tests::view::View| {
-        let sync = view.primary()?.sync.clone()?;
-        (!sync.members.contains(&emptied)).then_some(())
-    };
-    scenario.cluster.wait_for("the emptied node to be off the sync list", WAIT_MAX, listed).await?;
+    scenario.cluster.wait_unlisted(&emptied).await?;
 
     // Only one of three voters is left. If the emptied node could vote, there would be a majority.
     let primary = scenario.primary().await?;

@@ -315,7 +315,10 @@ async fn a_node_that_leads_raft_hands_leadership_over_before_its_data_is_replace
     make_n3_need_a_seed(&mut cluster, "leads", 20).await?;
     let held_there = hold_slot(&cluster, "n2", "n1", ClusterVersion::NEWEST).await?;
     let held = hold_slot(&cluster, "n1", "n2", ClusterVersion::NEWEST).await?;
-    cluster.client("n1", ANSWER_TIMEOUT).set_settings(&[("max_wal_senders", "1")]).await?;
+    // A call waits only until its own node uses the setting.
+    for source in ["n1", "n2"] {
+        cluster.client(source, ANSWER_TIMEOUT).set_settings(&[("max_wal_senders", "1")]).await?;
+    }
     cluster.start_node(SEEDED)?;
     let refused = |_: &View| cluster.log(SEEDED).contains("walsenders (max_wal_senders)").then_some(());
     cluster.wait_for("n3 to be refused", WAIT_MAX, refused).await?;

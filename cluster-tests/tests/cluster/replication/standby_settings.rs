@@ -148,7 +148,10 @@ async fn a_failover_loses_no_more_than_max_async_lag() -> Result<()> {
         anyhow::Ok(())
     };
     let failing = async {
-        let is_held = |status: &&v1::StatusResponse| !status.writable && status.waiting_for.contains("max_async_lag");
+        // Until its own flush, the primary names itself, too.
+        let is_held = |status: &&v1::StatusResponse| {
+            !status.writable && status.waiting_for.contains("max_async_lag") && !status.waiting_for.contains(&primary)
+        };
         let status =
             cluster.wait_for("a held commit", WAIT_MAX, |view| view.answer(&primary).filter(is_held).cloned()).await?;
         ensure!(status.waiting_for == format!("{standby} to come within max_async_lag (16KiB)"), "{status:?}");

@@ -45,11 +45,18 @@ async fn count_values(cluster: &Cluster, name: &str) -> Result<usize, tonic::Sta
     Ok(entries.len())
 }
 
+/// A standby that streams may not have applied everything yet.
+async fn wait_for_values(cluster: &Cluster, name: &str, values: usize) -> Result<()> {
+    let has_all = async || Ok(count_values(cluster, name).await.is_ok_and(|count| count == values).then_some(()));
+    until(&format!("{name} to have all values"), has_all).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_reads_a_bad_block_is_seeded_again() -> Result<()> {
     let mut cluster = Cluster::start(&Options::default().node("n1", &["--failover-priority", "1000"])).await?;
     fill(&cluster, "damage", VALUES).await?;
     cluster.wait_settled().await?;
+    wait_for_values(&cluster, "n3", VALUES).await?;
     // The server flushes the store when it stops, so the values are in a table file.
     cluster.stop_node("n3").await?;
     damage(cluster.data_dir("n3"), 50)?;
@@ -62,7 +69,7 @@ async fn a_standby_that_reads_a_bad_block_is_seeded_again() -> Result<()> {
         ensure!(data_dir.join("damaged").join(kept).exists(), "{kept} was not kept for inspection");
     }
     cluster.wait_settled().await?;
-    ensure!(count_values(&cluster, "n3").await? == VALUES, "not all that was written is there");
+    wait_for_values(&cluster, "n3", VALUES).await?;
     cluster.finish().await
 }
 
@@ -71,6 +78,8 @@ async fn a_standby_that_reads_a_bad_block_is_seeded_again() -> Result<()> {
 async fn damage_wal_while_n3_is_down(cluster: &mut Cluster) -> Result<String> {
     cluster.kill9("n3")?;
     fill(cluster, "damage", MANY).await?;
+    // A standby on the sync list is not seeded.
+    cluster.wait_unlisted("n3").await?;
     let needed = damage_wal_that_n3_needs(cluster)?;
     cluster.start_node("n3")?;
     Ok(needed)
@@ -104,7 +113,7 @@ async fn a_standby_is_seeded_past_a_damaged_wal_segment_of_the_primary() -> Resu
     ensure!(cluster.log("n3").contains(&message), "n3 did not log the damaged segment\n{}", cluster.log_ends());
     ensure!(cluster.log("n3").contains("the seed is complete"), "n3 was not seeded\n{}", cluster.log_ends());
     cluster.wait_for("n1 to be the primary", WAIT_MAX, n1_is_primary).await?;
-    ensure!(count_values(&cluster, "n3").await? == MANY, "not all that was written is there");
+    wait_for_values(&cluster, "n3", MANY).await?;
     cluster.finish().await
 }
 
@@ -131,8 +140,7 @@ async fn a_standby_on_the_sync_list_keeps_what_it_has_when_the_primarys_wal_is_d
     cluster.wait_settled().await?;
     ensure!(!cluster.log("n3").contains("asking for a seed"), "n3 was seeded although n2 has the complete WAL");
     for name in cluster.names() {
-        let has_all = async || Ok(count_values(&cluster, &name).await.ok().filter(|count| *count == MANY));
-        until(&format!("{name} to have all values"), has_all).await?;
+        wait_for_values(&cluster, &name, MANY).await?;
     }
     cluster.finish().await
 }
@@ -142,7 +150,7 @@ async fn with_a_bad_block_on_each_node_the_cluster_works_and_a_dump_is_complete(
     let mut cluster = Cluster::start(&Options::default()).await?;
     fill(&cluster, "damage", VALUES).await?;
     for name in cluster.names() {
-        until("all values", async || Ok((count_values(&cluster, &name).await? == VALUES).then_some(()))).await?;
+        wait_for_values(&cluster, &name, VALUES).await?;
     }
     for (name, percent) in cluster.names().iter().zip([25, 50, 75]) {
         cluster.stop_node(name).await?;
@@ -209,10 +217,11 @@ async fn a_node_that_starts_alone_exports_what_it_showed_or_nothing() -> Result<
     let mut cluster = Cluster::start(&Options::default()).await?;
     fill(&cluster, "shown", 1).await?;
     let primary = cluster.wait_settled().await?;
-    let applied = cluster.view().await.applied()[&primary];
+    let client = cluster.client(&primary, ANSWER_TIMEOUT);
+    let (_, read_at) = client.scan_at(b"fill-", b"fill.", Consistency::Linearizable).await?;
     let shown = cluster.data_dir(&primary).join("shown");
     let stored = || serde_json::from_slice::<(SystemId, Position)>(&std::fs::read(&shown).ok()?).ok();
-    until("the position to be stored", async || Ok(stored().filter(|(_, at)| at.lsn >= applied))).await?;
+    until("the position to be stored", async || Ok(stored().filter(|(_, at)| at.lsn >= read_at.lsn))).await?;
 
     cluster.kill9_all()?;
     cluster.start_node(&primary)?;
