@@ -32,6 +32,7 @@ pub enum LeaderStep {
 pub(super) struct Leader {
     pub since: Instant,
     in_progress: Vec<LeaderStep>,
+    has_tried_transfer: bool,
     pub order: Option<FetchOrder>,
     /// Why the open election cannot end yet, or why none begins.
     pub blocked: Option<String>,
@@ -39,11 +40,12 @@ pub(super) struct Leader {
 
 impl Leader {
     pub fn new() -> Self {
-        Self { since: Instant::now(), in_progress: Vec::new(), order: None, blocked: None }
+        Self { since: Instant::now(), in_progress: Vec::new(), has_tried_transfer: false, order: None, blocked: None }
     }
 
     pub fn on_done(&mut self, step: LeaderStep) {
         self.in_progress.retain(|other| *other != step);
+        self.has_tried_transfer |= step == LeaderStep::Transfer;
     }
 
     /// Runs the planner and carries out its plan.
@@ -77,7 +79,8 @@ impl Leader {
             self.start(LeaderStep::Proposal, tasks, propose(control.clone(), command));
         }
         if let Some(to) = planned.transfer_leadership_to.filter(|_| !self.in_progress.contains(&LeaderStep::Proposal)) {
-            self.start(LeaderStep::Transfer, tasks, transfer_leadership(control.clone(), to, cluster.name_of(to)));
+            let transfer = transfer_leadership(control.clone(), to, cluster.name_of(to), self.has_tried_transfer);
+            self.start(LeaderStep::Transfer, tasks, transfer);
         }
     }
 
@@ -107,10 +110,15 @@ async fn propose(control: Control, command: Command) {
     sleep(RETRY_INTERVAL).await;
 }
 
-async fn transfer_leadership(control: Control, to: NodeId, name: String) {
+async fn transfer_leadership(control: Control, to: NodeId, name: String, is_retry: bool) {
     tracing::info!(to = %name, "transferring raft leadership");
     if let Err(error) = control.transfer_leadership(to).await {
-        tracing::warn!(to = %name, %error, "cannot transfer raft leadership");
+        if is_retry {
+            tracing::warn!(to = %name, %error, "cannot transfer raft leadership");
+        } else {
+            // The other node may be a primary that has just handed over to this one in order to stop.
+            tracing::info!(to = %name, %error, "cannot transfer raft leadership");
+        }
         sleep(TRANSFER_RETRY_INTERVAL).await;
     }
 }
