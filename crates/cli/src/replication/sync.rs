@@ -31,7 +31,7 @@ pub enum SyncCommand {
         /// Only the commit with this request id
         #[arg(long, value_name = "ID", group = "which", value_parser = parse_request_id)]
         request_id: Option<RequestId>,
-        /// All commits that are waiting now
+        /// All commits that are waiting now, except the switch of a WAL segment
         #[arg(long, group = "which")]
         all: bool,
     },
