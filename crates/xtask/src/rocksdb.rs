@@ -35,12 +35,15 @@ pub fn prefer_download(command: &mut Command) {
 
 /// The binaries of the tests load the downloaded library by its whole path, also in a container.
 pub fn check_usable_in_containers() -> Result<()> {
-    let library = download_dir().join(SHARED);
+    check_not_hidden(&download_dir().join(SHARED))
+}
+
+fn check_not_hidden(library: &Path) -> Result<()> {
     let is_hidden = ["/tmp", "/var/tmp"].iter().any(|dir| library.starts_with(dir));
     ensure!(
         !is_hidden || !library.is_file(),
         "containers have their own temporary directories, and cannot load RocksDB from {}; choose another CARGO_TARGET_DIR",
-        target_dir().display()
+        library.display()
     );
     Ok(())
 }
@@ -158,6 +161,15 @@ mod tests {
         assert_eq!(identity(lock, manifest), "0.19.0+11.8_lz4_zstd");
         let ours = dir().file_name().expect("a name").to_string_lossy().into_owned();
         assert!(ours.starts_with(|c: char| c.is_ascii_digit()) && ours.contains("_lz4"), "{ours}");
+    }
+
+    #[test]
+    fn containers_cannot_use_a_library_in_a_temporary_directory() {
+        let library = tempfile::NamedTempFile::new_in("/tmp").expect("a file");
+        let refusal = check_not_hidden(library.path()).expect_err("it is hidden").to_string();
+        assert!(refusal.contains("CARGO_TARGET_DIR"), "{refusal}");
+        check_not_hidden(&library.path().with_extension("absent")).expect("nothing was downloaded");
+        check_not_hidden(Path::new("/bin/sh")).expect("it is elsewhere");
     }
 
     #[test]
