@@ -36,7 +36,7 @@ printf 'initial_admin = "admin"\ninitial_cluster = "a=127.0.0.1:7501,b=127.0.0.1
 serve_all
 understudy put user/ada lovelace --timeout 60s
 for node in 127.0.0.1:7401 127.0.0.1:7402 127.0.0.1:7403; do
-  until understudy get user/ada --eventual --endpoints $node > /dev/null 2>&1; do sleep 0.1; done
+  until understudy get user/ada --eventual --endpoints $node > /dev/null; do sleep 0.1; done
 done
 understudy config set archive_url=$URL archive_encryption=on archive_timeout=1h backup_schedule="0 2 * * *"
 understudy user add ann --role readwrite --no-password

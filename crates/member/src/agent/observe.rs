@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use understudy_engine::Engine;
 use understudy_rules::failover::reconcile::NodeState;
-use understudy_rules::health::assess::{Assessment, assess, raft_silence_ms};
+use understudy_rules::health::assess::{Assessment, raft_silence_ms};
 use understudy_rules::health::observation::{
     HealthReport, NodeReport, NodeRole, Observations, Observed, PeerReport, Seal, WalReport,
 };
@@ -229,7 +229,7 @@ impl Agent {
         let mut nodes = self.table.observed();
         nodes.insert(me, Observed::own(report, now_ms));
         let observations = Observations { me, phase_since_ms: self.table.ms_of(self.orders.phase_since), nodes };
-        self.health = Arc::new(assess(&self.cluster, &observations, now_ms));
+        self.health = Arc::new(self.health.next(&self.cluster, &observations, now_ms));
         self.publisher.log_handicaps(&self.cluster, &self.health);
     }
 

@@ -16,8 +16,9 @@ use understudy_types::NodeId;
 
 pub use self::handicap::{Effects, Handicap};
 use crate::failover::election::Reports;
-use crate::health::observation::{Inbound, NodeReport, Observations, Observed};
+use crate::health::observation::{Inbound, NodeReport, Observations, Observed, StreamState};
 use crate::health::silence::timeout_ms_min;
+use crate::health::tenure::connect_ms;
 use crate::state::{ClusterState, majority};
 
 /// How long a node that has started or returned may need until all others are connected to it, in milliseconds.
@@ -74,6 +75,11 @@ impl Health {
         self.runs() && self.gravest(|effects| effects.no_wal).is_none() && !self.report.health.space.refuses_wal
     }
 
+    /// Whether its own state explains that it acknowledges no commits.
+    fn is_unready(&self) -> bool {
+        !self.takes_wal() || self.report.stream_state == StreamState::Catchup
+    }
+
     /// Whether elections ignore its WAL, so that starting the node was not enough.
     pub fn has_uncounted_wal(&self) -> bool {
         self.has(Handicap::Damaged) || self.has(Handicap::OutOfService)
@@ -95,6 +101,10 @@ pub struct Assessment {
     /// How long the observing node has known the current timeline or election.
     pub phase_ms: u64,
     nodes: BTreeMap<NodeId, Health>,
+    /// When nodes were last unready, unknown, or under other rules for the sync list, if that is recent.
+    unready_at_ms: BTreeMap<NodeId, u64>,
+    /// What [`Self::next`] compares the rules with.
+    state: Option<Arc<ClusterState>>,
 }
 
 /// `now_ms` uses the same clock as the times in `observations`.
@@ -106,6 +116,8 @@ pub fn assess(state: &ClusterState, observations: &Observations, now_ms: u64) ->
         raft_leader: observations.nodes.get(&me).and_then(|seen| seen.report.peers.raft_leader),
         phase_ms: now_ms.saturating_sub(observations.phase_since_ms),
         nodes: observations.nodes.iter().map(by_itself).collect(),
+        unready_at_ms: BTreeMap::new(),
+        state: None,
     };
     for node in observations.nodes.keys() {
         let by_others = [
@@ -153,6 +165,29 @@ impl Assessment {
     /// The assessment by a node that knows no others.
     pub fn alone(state: &ClusterState, me: NodeId, report: Arc<NodeReport>) -> Self {
         assess(state, &Observations { me, phase_since_ms: 0, nodes: [(me, Observed::own(report, 0))].into() }, 0)
+    }
+
+    /// The observing node's next assessment: [`assess`], with what it remembers of this one.
+    #[must_use]
+    pub fn next(&self, state: &Arc<ClusterState>, observations: &Observations, now_ms: u64) -> Self {
+        let next = assess(state, observations, now_ms);
+        let has_same_rules = self.state.as_ref().is_some_and(|old| {
+            Arc::ptr_eq(old, state)
+                || (old.sync == state.sync && old.settings == state.settings && old.members == state.members)
+        });
+        let recent = |(node, health): (&NodeId, &Health)| {
+            let is_steady = has_same_rules && self.nodes.contains_key(node) && !health.is_unready();
+            let at_ms = if is_steady { *self.unready_at_ms.get(node)? } else { now_ms };
+            (now_ms.saturating_sub(at_ms) < connect_ms(state.settings.primary_timeout_ms)).then_some((*node, at_ms))
+        };
+        Self { unready_at_ms: next.nodes.iter().filter_map(recent).collect(), state: Some(Arc::clone(state)), ..next }
+    }
+
+    /// Whether `node` has been able to acknowledge commits for so long that it has had time to connect to the primary, and the
+    /// primary has had time to report that.
+    pub fn is_ready_standby(&self, node: NodeId) -> bool {
+        let is_ready = |health: &Health| health.is_responsive && !health.is_unready();
+        self.of(node).is_some_and(is_ready) && !self.unready_at_ms.contains_key(&node)
     }
 
     /// `None` if the node was never heard.

@@ -3,8 +3,12 @@
 /// How long confirmation may be missing before the primary reports it, in milliseconds. A process that was paused finds its last
 /// confirmation expired, and the rounds that it sends at once are answered sooner than this.
 const UNCONFIRMED_MS_MAX: u64 = 300;
-/// How long standbys may take to connect after a promotion or an interruption, at least.
 const CONNECT_MS_MIN: u64 = 3_000;
+
+/// How long standbys may take to connect after a promotion or an interruption.
+pub(super) fn connect_ms(primary_timeout_ms: u64) -> u64 {
+    primary_timeout_ms.max(CONNECT_MS_MIN)
+}
 
 /// The time of one primary, from the opening of its timeline.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +51,7 @@ impl Tenure {
 
     /// Whether too few standbys stream from this primary, and another primary may help.
     pub fn lacks_standbys(&self, primary_timeout_ms: u64, now_ms: u64) -> bool {
-        let lasts = |since_ms: u64| now_ms.saturating_sub(since_ms) >= primary_timeout_ms.max(CONNECT_MS_MIN);
+        let lasts = |since_ms: u64| now_ms.saturating_sub(since_ms) >= connect_ms(primary_timeout_ms);
         !self.is_lack_inherited && self.lacking_since_ms.is_some_and(lasts)
     }
 }

@@ -111,11 +111,7 @@ impl Case<'_> {
 
     /// Beats may arrive although streams do not work, for example behind a firewall.
     fn would_have_standbys(&self, next: NodeId) -> bool {
-        // A standby that catches up has a stream, and soon acknowledges.
-        let could_stream = |node: &NodeId| {
-            let health = self.nodes.of(*node).filter(|health| health.is_responsive && health.takes_wal());
-            *node != self.primary && health.is_some_and(|health| health.report.stream_state != StreamState::Catchup)
-        };
+        let could_stream = |node: &NodeId| *node != self.primary && self.nodes.is_ready_standby(*node);
         let suits_lag = standbys_for_lag(self.state, next, could_stream).map(|(able, needed)| able >= needed);
         let is_needed = match self.state.settings.sync_mode {
             SyncMode::Required => {

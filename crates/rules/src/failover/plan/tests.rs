@@ -79,6 +79,7 @@ impl World {
 }
 
 mod disks;
+mod standbys;
 
 #[test]
 fn nothing_is_planned_while_the_cluster_is_healthy() {
@@ -316,54 +317,6 @@ fn a_primary_whose_disk_hangs_is_replaced_by_one_whose_disk_works() {
         sources_only.state.members.get_mut(&id(node)).expect("a member").tags.failover_priority = 0;
     }
     assert_eq!(sources_only.suspicion(), None);
-}
-
-#[test]
-fn a_primary_from_which_standbys_cannot_stream_is_replaced_if_they_are_enough_without_it() {
-    let without = |report: &mut NodeReport| report.health.without_standbys = Some(TimelineId::FIRST);
-    let text = "too few standbys can stream from primary n1, and commits need 1; there are enough others";
-    let mut required = world();
-    required.state.settings.sync_mode = SyncMode::Required;
-    let stuck = || required.clone().report(1, without);
-    assert_eq!(world().report(1, without).suspicion(), None, "in mode preferred, commits do not wait");
-    let deaf = || world().report(3, |leader| leader.peers.raft_silent = ids(&[1]));
-    assert_eq!(deaf().suspicion(), None, "it has standbys");
-    assert_eq!(deaf().report(1, without).suspicion().as_deref(), Some(text), "it cannot change the sync list");
-    assert_eq!(stuck().suspicion().as_deref(), Some(text));
-    assert_eq!(stuck().without(2).suspicion(), None, "the next primary would have no standby either");
-    assert_eq!(stuck().report(3, |n3| n3.stream_state = StreamState::Catchup).suspicion(), None, "it has a stream");
-    assert_eq!(stuck().report(3, |n3| n3.health.damaged = true).suspicion(), None);
-    assert_eq!(stuck().report(3, |n3| n3.health.space.refuses_wal = true).suspicion(), None);
-    assert_eq!(stuck().report(3, |n3| n3.health.flush_stuck_ms = 60_000).suspicion(), None);
-    assert_eq!(stuck().seen(2, |n2| n2.refused = true).suspicion(), None, "it has just ended");
-    let before = required.clone().report(1, |n1| n1.health.without_standbys = Some(TimelineId::new(7)));
-    assert_eq!(before.suspicion(), None, "that was another timeline");
-    let mut two = stuck();
-    two.state.settings.synchronous_standby_names = "ANY 2 (*)".to_owned();
-    assert_eq!(two.suspicion(), None);
-    let on_sites = |sites: [&str; 3]| {
-        let mut world = stuck();
-        world.state.settings.synchronous_standby_names = "ANY 1 (@other_site)".to_owned();
-        world.state.members.values_mut().zip(sites).for_each(|(member, site)| site.clone_into(&mut member.tags.site));
-        world.suspicion()
-    };
-    assert_eq!(on_sites(["west", "west", "east"]).as_deref(), Some(text));
-    assert_eq!(on_sites(["west", "east", "east"]), None, "the next primary would need n1");
-}
-
-#[test]
-fn a_lag_limit_replaces_a_primary_from_which_standbys_cannot_stream() {
-    let stuck = |limit: &str| {
-        let mut world = world().report(1, |n1| n1.health.without_standbys = Some(TimelineId::FIRST));
-        (world.state.settings.sync_mode, world.state.sync.mode) = (SyncMode::Async, SyncMode::Async);
-        world.state.settings.max_async_lag = limit.to_owned();
-        world
-    };
-    let text = "too few standbys can stream from primary n1, and commits need 1; there are enough others";
-    assert_eq!(stuck("1MB").suspicion().as_deref(), Some(text));
-    assert_eq!(stuck("0").suspicion(), None, "commits do not wait");
-    let full = stuck("1MB").report(3, |n3| n3.health.space.refuses_wal = true);
-    assert_eq!(full.suspicion(), None, "the next primary would have no standby either");
 }
 
 /// A report with `free_mib` of free space and a reserve of 100 MiB.

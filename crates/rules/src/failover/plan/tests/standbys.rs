@@ -1,0 +1,105 @@
+//! A primary from which too few standbys stream.
+
+use super::*;
+
+#[test]
+fn a_primary_from_which_standbys_cannot_stream_is_replaced_if_they_are_enough_without_it() {
+    let without = |report: &mut NodeReport| report.health.without_standbys = Some(TimelineId::FIRST);
+    let text = "too few standbys can stream from primary n1, and commits need 1; there are enough others";
+    let mut required = world();
+    required.state.settings.sync_mode = SyncMode::Required;
+    let stuck = || required.clone().report(1, without);
+    assert_eq!(world().report(1, without).suspicion(), None, "in mode preferred, commits do not wait");
+    let deaf = || world().report(3, |leader| leader.peers.raft_silent = ids(&[1]));
+    assert_eq!(deaf().suspicion(), None, "it has standbys");
+    assert_eq!(deaf().report(1, without).suspicion().as_deref(), Some(text), "it cannot change the sync list");
+    assert_eq!(stuck().suspicion().as_deref(), Some(text));
+    assert_eq!(stuck().without(2).suspicion(), None, "the next primary would have no standby either");
+    assert_eq!(stuck().report(3, |n3| n3.stream_state = StreamState::Catchup).suspicion(), None, "it has a stream");
+    assert_eq!(stuck().report(3, |n3| n3.health.damaged = true).suspicion(), None);
+    assert_eq!(stuck().report(3, |n3| n3.health.space.refuses_wal = true).suspicion(), None);
+    assert_eq!(stuck().report(3, |n3| n3.health.flush_stuck_ms = 60_000).suspicion(), None);
+    assert_eq!(stuck().seen(2, |n2| n2.refused = true).suspicion(), None, "it has just ended");
+    let before = required.clone().report(1, |n1| n1.health.without_standbys = Some(TimelineId::new(7)));
+    assert_eq!(before.suspicion(), None, "that was another timeline");
+    let mut two = stuck();
+    two.state.settings.synchronous_standby_names = "ANY 2 (*)".to_owned();
+    assert_eq!(two.suspicion(), None);
+    let on_sites = |sites: [&str; 3]| {
+        let mut world = stuck();
+        world.state.settings.synchronous_standby_names = "ANY 1 (@other_site)".to_owned();
+        world.state.members.values_mut().zip(sites).for_each(|(member, site)| site.clone_into(&mut member.tags.site));
+        world.suspicion()
+    };
+    assert_eq!(on_sites(["west", "west", "east"]).as_deref(), Some(text));
+    assert_eq!(on_sites(["west", "east", "east"]), None, "the next primary would need n1");
+}
+
+#[test]
+fn a_lag_limit_replaces_a_primary_from_which_standbys_cannot_stream() {
+    let stuck = |limit: &str| {
+        let mut world = world().report(1, |n1| n1.health.without_standbys = Some(TimelineId::FIRST));
+        (world.state.settings.sync_mode, world.state.sync.mode) = (SyncMode::Async, SyncMode::Async);
+        world.state.settings.max_async_lag = limit.to_owned();
+        world
+    };
+    let text = "too few standbys can stream from primary n1, and commits need 1; there are enough others";
+    assert_eq!(stuck("1MB").suspicion().as_deref(), Some(text));
+    assert_eq!(stuck("0").suspicion(), None, "commits do not wait");
+    let full = stuck("1MB").report(3, |n3| n3.health.space.refuses_wal = true);
+    assert_eq!(full.suspicion(), None, "the next primary would have no standby either");
+}
+
+fn waiting_for_standbys() -> World {
+    let mut world = world().report(1, |n1| n1.health.without_standbys = Some(TimelineId::FIRST));
+    world.state.settings.sync_mode = SyncMode::Required;
+    world
+}
+
+/// The leader has seen `before` for long, and then [`waiting_for_standbys`]. The primary's report may be older than that change.
+#[track_caller]
+fn assert_time_to_connect(before: &World) {
+    let now = waiting_for_standbys();
+    let fails_over = |ago_ms: u64| {
+        let steps = [(before, 0), (before, NOW_MS - ago_ms - 1), (&now, NOW_MS - ago_ms), (&now, NOW_MS)];
+        let nodes = steps.into_iter().fold(Assessment::default(), |nodes, (world, at_ms)| {
+            nodes.next(&Arc::new(world.state.clone()), &world.seen, at_ms)
+        });
+        matches!(plan(&now.state, &nodes, NOW_MS, 0).command, Some(Command::BeginElection { .. }))
+    };
+    assert_eq!([0, 2_900, 3_000].map(fails_over), [false, false, true]);
+}
+
+#[test]
+fn a_standby_that_returns_has_time_to_connect() {
+    assert_time_to_connect(&waiting_for_standbys().without(2));
+    assert_time_to_connect(&waiting_for_standbys().seen(2, |n2| n2.heard_at_ms = 0));
+    let mut never_heard = waiting_for_standbys();
+    never_heard.seen.nodes.remove(&id(2));
+    assert_time_to_connect(&never_heard);
+}
+
+#[test]
+fn a_standby_that_recovers_has_time_to_connect() {
+    // n3 is the Raft leader itself.
+    for standby in [2, 3] {
+        let with = |trouble: fn(&mut NodeReport)| waiting_for_standbys().report(standby, trouble);
+        assert_time_to_connect(&with(|node| node.stream_state = StreamState::Catchup));
+        assert_time_to_connect(&with(|node| node.health.stays_out = Some("it is being seeded".to_owned())));
+        assert_time_to_connect(&with(|node| node.health.damaged = true));
+        assert_time_to_connect(&with(|node| node.health.space.refuses_wal = true));
+        assert_time_to_connect(&with(|node| node.health.flush_stuck_ms = 60_000));
+    }
+}
+
+#[test]
+fn a_primary_has_time_to_follow_new_rules_for_the_sync_list() {
+    let with = |change: fn(&mut ClusterState)| {
+        let mut world = waiting_for_standbys();
+        change(&mut world.state);
+        world
+    };
+    assert_time_to_connect(&with(|state| state.settings.synchronous_standby_names = "ANY 2 (*)".to_owned()));
+    assert_time_to_connect(&with(|state| state.sync.acks = 2));
+    assert_time_to_connect(&with(|state| state.members.values_mut().for_each(|member| member.tags.no_sync = true)));
+}
