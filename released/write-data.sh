@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs clusters with BINARY, which is 0.3.0 or later, and packs what they have stored into ARCHIVE. See docs/internals/contributing.md.
+# Runs clusters with BINARY, which is 0.4.0 or later, and packs what they have stored into ARCHIVE. See docs/internals/contributing.md.
 #
 #   a, b, c      the data directories of a restored cluster with access control, after a crash
 #   secure       the data directory of a cluster that was created with its admin, and set up by `apply`
@@ -114,6 +114,8 @@ roles.shop.grants = [{ prefix = "shop/", read = true }, { prefix = "greeting", r
 users.app = { roles = ["shop", "monitor"], password_file = "password" }
 END
 u apply applied.toml --endpoints "$host:9406"
+printf 'owner = "team"\ncluster.max_wal_senders = 9\n' >owned.toml
+u apply owned.toml --endpoints "$host:9406"
 crash secure
 
 # A cluster moves to another site, and is replaced there. The key changes on the way.

@@ -18,6 +18,7 @@ mod leases;
 mod operations;
 mod repairs;
 mod sites;
+mod steps;
 mod transactions;
 
 use std::error::Error;

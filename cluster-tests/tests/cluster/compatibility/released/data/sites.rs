@@ -1,4 +1,4 @@
-//! Opens what cluster version 10 adds: an encrypted repository, the notes of a move and a replacement, and the record of `apply`.
+//! Opens what cluster versions 10 and 11 add: an encrypted repository, the notes of a move and a replacement, and the record of `apply`.
 
 use anyhow::{Result, ensure};
 use cluster_tests::cluster::{Cluster, WAIT_MAX};
@@ -15,7 +15,16 @@ const CLUSTERS: [&str; 3] = ["demoted", "replaced", "successor"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_encrypted_repository_of_b7716fb_restores_whole() -> Result<()> {
-    let fixture = Fixture::unpack("b7716fb")?;
+    check_encrypted_repository("b7716fb").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_encrypted_repository_of_1adf563_restores_whole() -> Result<()> {
+    check_encrypted_repository("1adf563").await
+}
+
+async fn check_encrypted_repository(commit: &str) -> Result<()> {
+    let fixture = Fixture::unpack(commit)?;
     let key = fixture.path("key.txt");
 
     for name in CLUSTERS {
@@ -36,7 +45,16 @@ async fn the_encrypted_repository_of_b7716fb_restores_whole() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_clusters_of_b7716fb_keep_their_fences() -> Result<()> {
-    let fixture = Fixture::unpack("b7716fb")?;
+    check_fences("b7716fb").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_clusters_of_1adf563_keep_their_fences() -> Result<()> {
+    check_fences("1adf563").await
+}
+
+async fn check_fences(commit: &str) -> Result<()> {
+    let fixture = Fixture::unpack(commit)?;
     let key = fixture.path("key.txt");
     let with_key = ["--archive-key-file", key.as_str()];
 
@@ -65,7 +83,16 @@ async fn the_clusters_of_b7716fb_keep_their_fences() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_and_a_restore_of_b7716fb_become_clusters() -> Result<()> {
-    let fixture = Fixture::unpack("b7716fb")?;
+    check_standby_and_restore("b7716fb").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_and_a_restore_of_1adf563_become_clusters() -> Result<()> {
+    check_standby_and_restore("1adf563").await
+}
+
+async fn check_standby_and_restore(commit: &str) -> Result<()> {
+    let fixture = Fixture::unpack(commit)?;
     let key = fixture.path("key.txt");
 
     let restored = fixture.start(&["unstarted"])?;
@@ -83,7 +110,16 @@ async fn a_standby_and_a_restore_of_b7716fb_become_clusters() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_takes_back_what_b7716fb_has_applied() -> Result<()> {
-    let fixture = Fixture::unpack("b7716fb")?;
+    check_applied("b7716fb").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_takes_back_what_1adf563_has_applied() -> Result<()> {
+    check_applied("1adf563").await
+}
+
+async fn check_applied(commit: &str) -> Result<()> {
+    let fixture = Fixture::unpack(commit)?;
     let password = fixture.path("password");
     let cluster = fixture.start(&["secure"])?;
     let login = |user| ["--user", user, "--password-file", password.as_str(), "--timeout", "60s"];
@@ -100,6 +136,41 @@ async fn a_file_takes_back_what_b7716fb_has_applied() -> Result<()> {
     ensure!(changes.contains("from 3 to 7"), "{changes}");
     ensure!(changes.contains("monitor"), "{changes}");
     refused_at(&cluster, &get, "may not").await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_1adf563_has_applied_keeps_its_owner() -> Result<()> {
+    let fixture = Fixture::unpack("1adf563")?;
+    let cluster = fixture.start(&["secure"])?;
+    let file = fixture.path("empty.toml");
+    std::fs::write(&file, "owner = 'team'\ncluster = {}\n")?;
+
+    let password = fixture.path("password");
+    let apply = ["apply", &file, "--user", "admin", "--password-file", &password, "--timeout", "60s"];
+    let changes = at(&cluster, &apply).await?;
+    ensure!(changes.contains("max_wal_senders"), "{changes}");
+    ensure!(!changes.contains("backup_keep"), "{changes}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_of_1adf563_remembers_the_key_of_its_repository() -> Result<()> {
+    let fixture = Fixture::unpack("1adf563")?;
+    for entry in std::fs::read_dir(fixture.path("encrypted"))? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with("repository-key.") {
+            std::fs::remove_file(entry.path())?;
+        }
+    }
+
+    let key = fixture.path("key.txt");
+    let id = fixture.read("successor.id")?;
+    let verify = ["backup", "verify", "--from", ENCRYPTED_REPOSITORY, "--system-id", &id, "--archive-key-file", &key];
+    ensure!(understudy(&verify).await.is_err(), "the repository opens without its wrapped key");
+
+    let cluster = fixture.start_with(&["successor"], &["--archive-key-file", &key])?;
+    eventually("the key to be stored again", async || understudy(&verify).await.map(drop)).await?;
     cluster.finish().await
 }
 

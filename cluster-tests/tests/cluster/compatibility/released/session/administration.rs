@@ -20,6 +20,7 @@ async fn the_commands_of_administrators_stay_the_same() -> Result<()> {
     manage_users(&mut session).await?;
     control_access(&mut session).await?;
     apply_files(&mut session).await?;
+    measure(&mut session).await?;
     operate(&mut session).await?;
     change_members(&mut session).await?;
     monitor_optional_features(&mut session).await?;
@@ -107,6 +108,16 @@ async fn control_access(session: &mut Session) -> Result<()> {
             "access disable --user admin --password-file password",
             "user remove shop",
             "role remove shop",
+        ])
+        .await
+}
+
+async fn measure(session: &mut Session) -> Result<()> {
+    session
+        .run(&[
+            "bench reads --keys 100 --rate 20 --duration 1s",
+            "bench commits --keys 100 --rate 20 --duration 1s",
+            "bench scans --keys 100 --rate 20 --duration 1s",
         ])
         .await
 }
