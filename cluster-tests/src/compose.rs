@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use understudy_net::Dialer;
 
 use crate::cluster::{Cluster, ExternalNode};
+use crate::pace;
 use crate::process::{is_stale, run};
 use crate::{ports, requires};
 
@@ -132,16 +133,19 @@ impl Compose {
 
     /// Runs `docker VERB` for a node's container.
     pub fn on(&self, verb: &str, name: &str) -> Result<()> {
+        pace::reach_full_load();
         docker([verb, &self.container(name)]).map(drop)
     }
 
     /// Disconnects a node from the other nodes and from the clients.
     pub fn disconnect(&self, name: &str) -> Result<()> {
+        pace::reach_full_load();
         docker(["network", "disconnect", &self.network(), &self.container(name)]).map(drop)
     }
 
     /// Reconnects a node, under the same host name.
     pub fn connect(&self, name: &str) -> Result<()> {
+        pace::reach_full_load();
         docker(["network", "connect", "--alias", name, &self.network(), &self.container(name)]).map(drop)
     }
 

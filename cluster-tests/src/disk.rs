@@ -21,6 +21,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
 use crate::network::tools::run;
+use crate::pace;
 use crate::process::is_stale;
 use crate::requires::require;
 
@@ -79,6 +80,7 @@ impl SmallDisk {
 
     /// Fills the disk up until at most `left` bytes are free.
     pub fn fill(&self, left: u64) -> Result<()> {
+        pace::reach_full_load();
         let path = self.mount_point.join(FILLER);
         let filler = File::options().create(true).append(true).open(&path);
         let filler = filler.with_context(|| format!("cannot open {}", path.display()))?;
@@ -100,6 +102,7 @@ impl SmallDisk {
 
     /// Frees the space that [`SmallDisk::fill`] used.
     pub fn give_back(&self) -> Result<()> {
+        pace::reach_full_load();
         match fs::remove_file(self.mount_point.join(FILLER)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context("cannot remove the filler"),
             Ok(()) | Err(_) => Ok(()),
@@ -109,6 +112,7 @@ impl SmallDisk {
     /// Loses all that has not reached the device, as a power failure does, and mounts the file system again. The server on
     /// it must have been killed.
     pub fn lose_power(&self) -> Result<()> {
+        pace::reach_full_load();
         let copy = self.image.with_extension("copy.img");
         let image = text(&self.image)?;
         let mount_point = text(&self.mount_point)?;
@@ -131,6 +135,7 @@ impl SmallDisk {
     ///
     /// A blocked process cannot be killed. Declare the guard after the servers, so that it is dropped before them.
     pub fn freeze(&self) -> Result<Frozen> {
+        pace::reach_full_load();
         run("fsfreeze", &["--freeze", text(&self.mount_point)?])?;
         Ok(Frozen { mount_point: self.mount_point.clone() })
     }

@@ -46,6 +46,7 @@ pub mod lines;
 pub mod network;
 pub mod node_client;
 pub mod options;
+mod pace;
 pub mod ports;
 pub mod process;
 pub mod recorder;

@@ -38,6 +38,7 @@ use relay::Relay;
 use tools::{ip, ip_in, namespaces, run_in};
 pub use traffic::Traffic;
 
+use crate::pace;
 use crate::requires::require;
 
 /// The ports of every server for clients and for the other nodes; each server has its own address.
@@ -191,16 +192,19 @@ impl Network {
 
     /// Sets the delay of all links between nodes.
     pub fn set_delay(&self, delay: Delay) {
+        pace::reach_full_load();
         for relay in self.relays.lock().values() {
             relay.set(delay);
         }
     }
 
     pub fn apply(&self, fault: &Fault) -> Result<()> {
+        pace::reach_full_load();
         fault.rules.iter().try_for_each(|rule| self.rule(rule, true)).with_context(|| format!("cannot apply {fault:?}"))
     }
 
     pub fn heal(&self, fault: &Fault) -> Result<()> {
+        pace::reach_full_load();
         fault.rules.iter().try_for_each(|rule| self.rule(rule, false)).with_context(|| format!("cannot heal {fault:?}"))
     }
 

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
+use crate::pace;
+
 const POLL: Duration = Duration::from_millis(10);
 /// A thread that waits for a hung disk stops only when the disk continues.
 const FREEZE_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -60,6 +62,7 @@ pub struct Server {
 
 impl Server {
     pub fn start(launch: &Launch) -> Result<Server> {
+        pace::reach_full_load();
         let log = File::options().create(true).append(true).open(&launch.log);
         let log = log.with_context(|| format!("cannot open {}", launch.log.display()))?;
         let mut command = Command::new(&launch.binary);
@@ -87,6 +90,7 @@ impl Server {
     }
 
     pub fn signal(&self, signal: Signal) -> Result<()> {
+        pace::reach_full_load();
         kill_process(self.pid, signal).with_context(|| format!("cannot send {signal:?} to process {}", self.id()))
     }
 
@@ -104,6 +108,7 @@ impl Server {
 
     /// Sends SIGKILL and waits until the process has exited.
     pub fn kill9(&mut self) -> Result<()> {
+        pace::reach_full_load();
         self.child.kill().with_context(|| format!("cannot kill process {}", self.id()))?;
         self.child.wait().with_context(|| format!("cannot wait for process {}", self.id()))?;
         Ok(())

@@ -10,6 +10,7 @@ use understudy_types::{Position, TimelineId};
 
 use crate::history::{Acknowledgement, Consistency, Expected, History, Nanos, Read, Write, WriteOutcome};
 use crate::node_client::{NodeClient, put_request, random_request_id, refusal};
+use crate::pace;
 
 /// The acknowledgements on one timeline, without repeated ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,6 +75,9 @@ impl Recorder {
         if let Some(acknowledgement) = write.acknowledgement() {
             let (position, returned) = (acknowledgement.position, write.returned);
             self.progress.send_modify(|progress| {
+                if position.timeline > progress.timeline() {
+                    pace::hurry();
+                }
                 if !acknowledgement.already_done {
                     let first = Acknowledged { first: returned, last: returned, count: 0 };
                     let seen = progress.acknowledged.entry(position.timeline).or_insert(first);

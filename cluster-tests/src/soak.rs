@@ -250,7 +250,8 @@ async fn rounds(options: &Options) -> Result<Report> {
         let names: Vec<&str> = plan.options.names.iter().map(String::as_str).collect();
         let network = Network::for_test(&names)?;
         network.mark_traffic()?;
-        let load = plan.load(Load { pause: Duration::from_millis(options.pause_ms), ..Load::default() });
+        let pause = Duration::from_millis(options.pause_ms);
+        let load = plan.load(Load { pause, is_always_full: true, ..Load::default() });
         if let Err(violation) = round(plan, load, &network, end, &mut report).await {
             let (violation, again) = (format!("seed {seed}: {violation:#}"), options.repeat_command(seed));
             println!("{violation}");

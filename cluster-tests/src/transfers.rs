@@ -140,7 +140,7 @@ impl Session {
                 Err(status) if at.is_none() => self.try_next_node(refusal(&status).as_ref()).await,
                 Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
             }
-            tokio::time::sleep(COUNT_PAUSE.max(self.pause)).await;
+            tokio::time::sleep(COUNT_PAUSE.max(self.next_pause())).await;
         }
     }
 }

@@ -36,6 +36,7 @@ use crate::applications::clients::Clients;
 use crate::cluster::Cluster;
 use crate::history::{Consistency, Expected, History, Read, Write};
 use crate::node_client::{put_request, random_request_id, refusal};
+use crate::pace;
 use crate::recorder::{Progress, Recorder};
 
 /// The timeout of one attempt. It is shorter than any freeze in the tests: when a frozen node continues, no client
@@ -63,6 +64,8 @@ pub struct Load {
     pub accounts: usize,
     /// The pause of a client between two operations.
     pub pause: Duration,
+    /// Without this, real clusters get a lighter load while no fault begins or ends.
+    pub is_always_full: bool,
     /// Adds the clients of [`crate::applications`], whose random choices this seed determines. They need cluster version
     /// 8, and a healthy cluster when they stop.
     pub applications: Option<u64>,
@@ -84,6 +87,7 @@ impl Default for Load {
             accounts: 6,
             // The tests need a steady load, not a high one.
             pause: Duration::from_millis(3),
+            is_always_full: false,
             applications: None,
             any_node: false,
             etcd: false,
@@ -205,10 +209,14 @@ impl Workload {
         &self,
         what: &str,
         timeout: Duration,
-        ready: impl FnMut(&Progress) -> bool,
+        mut ready: impl FnMut(&Progress) -> bool,
     ) -> Result<Progress> {
         let mut progress = self.progress.clone();
-        let waited = tokio::time::timeout(timeout, progress.wait_for(ready)).await;
+        let waiting = progress.wait_for(|progress| {
+            pace::hurry();
+            ready(progress)
+        });
+        let waited = tokio::time::timeout(timeout, waiting).await;
         let reached = waited.with_context(|| {
             format!("timed out after {} s waiting for {what}: {:?}", timeout.as_secs(), self.progress())
         })?;
@@ -291,7 +299,8 @@ impl Session {
             self.sequence += 1;
             let key = &keys[self.sequence as usize % keys.len()];
             let answered = self.recorder.read_at(&name, &client, key, Consistency::Eventual).await.is_ok();
-            tokio::time::sleep(if answered { self.pause } else { RETRY_PAUSE.max(self.pause) }).await;
+            let pause = self.next_pause();
+            tokio::time::sleep(if answered { pause } else { RETRY_PAUSE.max(pause) }).await;
         }
     }
 

@@ -8,12 +8,14 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::{Cluster, Node, WAIT_MAX};
+use crate::pace;
 use crate::process::{Server, tail};
 use crate::view::View;
 
-/// The interval between two status requests.
-const POLL: Duration = Duration::from_millis(25);
-/// The same under simulated time, where waiting is free and requests are not.
+/// The interval between two status requests is a tenth of the time that a test has waited, within these bounds.
+const POLL_MIN: Duration = Duration::from_millis(25);
+const POLL_MAX: Duration = Duration::from_millis(150);
+/// The interval under simulated time, where waiting is free and requests are not.
 const SIMULATED_POLL: Duration = Duration::from_millis(200);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(700);
 
@@ -39,19 +41,23 @@ impl Cluster {
         timeout: Duration,
         mut ready: impl FnMut(&View) -> Option<T>,
     ) -> Result<T> {
-        let deadline = Instant::now() + timeout;
+        let began = Instant::now();
         loop {
             let view = self.view().await;
             if let Some(found) = ready(&view) {
+                // The next step of the test follows, for example a switchover.
+                pace::hurry();
                 return Ok(found);
             }
             if let Some(name) = self.ended_by_itself() {
                 bail!("{name} exited unexpectedly while waiting for {what}; status of the nodes:\n{view}");
             }
-            if Instant::now() >= deadline {
+            if began.elapsed() >= timeout {
                 bail!("timed out after {} s waiting for {what}; status of the nodes:\n{view}", timeout.as_secs());
             }
-            tokio::time::sleep(if self.control.is_some() { SIMULATED_POLL } else { POLL }).await;
+
+            let poll = (began.elapsed() / 10).clamp(POLL_MIN, POLL_MAX);
+            tokio::time::sleep(if self.control.is_some() { SIMULATED_POLL } else { poll }).await;
         }
     }
 

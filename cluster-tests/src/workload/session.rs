@@ -13,6 +13,7 @@ use super::{ATTEMPT_TIMEOUT, OPERATION_TIMEOUT, RETRY_PAUSE, Workload};
 use crate::cluster::Cluster;
 use crate::history::WriteOutcome;
 use crate::node_client::{NodeClient, refusal};
+use crate::pace;
 use crate::recorder::{Recorder, acknowledged};
 
 /// With [`Load::any_node`](super::Load::any_node), a client moves to the next node after so many operations.
@@ -32,6 +33,7 @@ pub(crate) struct Session {
     tried: usize,
     pub(crate) sequence: u64,
     pub(crate) pause: Duration,
+    is_always_full: bool,
     any_node: bool,
     operations: u64,
     stopped: watch::Receiver<bool>,
@@ -53,6 +55,7 @@ impl Session {
             tried: number % names.len(),
             sequence: 0,
             pause: workload.load.pause,
+            is_always_full: workload.load.is_always_full || cluster.is_simulated(),
             any_node: workload.load.any_node,
             operations: 0,
             stopped: workload.stop.subscribe(),
@@ -75,7 +78,11 @@ impl Session {
         if self.any_node && self.operations.is_multiple_of(OPERATIONS_PER_NODE) {
             self.move_on();
         }
-        tokio::time::sleep(self.pause).await;
+        tokio::time::sleep(self.next_pause()).await;
+    }
+
+    pub(crate) fn next_pause(&self) -> Duration {
+        if self.is_always_full { self.pause } else { pace::pause(self.pause) }
     }
 
     /// Chooses the next node in turn. That is not the one after `believed`: a deposed primary and the node after it could
