@@ -5,12 +5,13 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::{EntryPayload, RaftLogReader};
+use understudy_testkit::isolation::this_test;
 use understudy_types::NodeId;
 
 use crate::database::Database;
@@ -18,18 +19,14 @@ use crate::log_store::LogStore;
 use crate::wire::{Entry, LogId, Vote};
 
 const CHILD_DIRECTORY: &str = "UNDERSTUDY_TEST_RAFT_LOG";
-const CHILD_TEST: &str = "durability_tests::child_writes_until_it_is_killed";
 const ROUNDS: u64 = 8;
 
 fn blank(term: u64, index: u64) -> Entry {
     Entry { log_id: LogId { leader_id: LeaderId { term, node_id: 1 }, index }, payload: EntryPayload::Blank }
 }
 
-/// Runs in the child process; without its environment variable this test does nothing.
-#[tokio::test]
-async fn child_writes_until_it_is_killed() {
-    let Ok(directory) = std::env::var(CHILD_DIRECTORY) else { return };
-    let (database, _closed) = Database::open(Path::new(&directory), NodeId::new(1)).expect("opens");
+async fn write_until_killed(directory: &Path) {
+    let (database, _closed) = Database::open(directory, NodeId::new(1)).expect("opens");
     let mut log = LogStore::open(database).expect("opens");
     let state = log.get_log_state().await.expect("read");
     let vote = log.read_vote().await.expect("read");
@@ -53,13 +50,7 @@ async fn child_writes_until_it_is_killed() {
 }
 
 fn spawn_child(directory: &Path) -> Child {
-    Command::new(std::env::current_exe().expect("a test binary"))
-        .args(["--exact", CHILD_TEST, "--nocapture", "--test-threads=1"])
-        .env(CHILD_DIRECTORY, directory)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .expect("a child")
+    this_test().env(CHILD_DIRECTORY, directory).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("a child")
 }
 
 #[derive(Default, Debug)]
@@ -110,6 +101,10 @@ fn run_and_kill(directory: &Path, lines_min: u64, pause: Duration) -> Completed 
 
 #[tokio::test]
 async fn completed_writes_survive_kill_9() {
+    if let Ok(directory) = std::env::var(CHILD_DIRECTORY) {
+        return write_until_killed(Path::new(&directory)).await;
+    }
+
     let dir = tempfile::tempdir().expect("a directory");
     for round in 0..ROUNDS {
         let pause = Duration::from_micros(1_700 * round);

@@ -12,12 +12,19 @@ pub fn has_passed_in_own_process() -> bool {
         return false;
     }
 
-    let thread = std::thread::current();
-    let test = thread.name().expect("the thread of a test has the test's name");
-    let mut child = Command::new(std::env::current_exe().expect("the test binary"));
-    let output = child.args(["--exact", test]).env(IN_CHILD, "true").output().expect("the test binary runs");
+    let output = this_test().env(IN_CHILD, "true").output().expect("the test binary runs");
 
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(printed.contains(" 1 passed;"), "{printed}{}", String::from_utf8_lossy(&output.stderr));
     true
+}
+
+/// The command that runs the calling test in another process. The caller adds a variable by which the test knows that it is the child.
+pub fn this_test() -> Command {
+    let thread = std::thread::current();
+    let test = thread.name().expect("the thread of a test has the test's name");
+
+    let mut command = Command::new(std::env::current_exe().expect("the test binary"));
+    command.args(["--exact", test, "--nocapture"]);
+    command
 }

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use understudy_backup::new_cluster;
 use understudy_backup::restore::{Progress, Request, Target, Then, restore};
+use understudy_testkit::isolation::this_test;
 
 use crate::cluster::{Cluster, content_of};
 
@@ -29,13 +30,12 @@ impl Wake for Inline {
     }
 }
 
-/// The process to kill. It does nothing unless the test below started it.
+/// The process to kill.
 ///
 /// After the given number of progress reports, it asks to be killed and continues. It does not pass the next report, so a kill that
 /// comes late still meets an unfinished restore.
-#[tokio::test(flavor = "multi_thread")]
 async fn child() {
-    let [Ok(dir), Ok(request), Ok(reports)] = [DIR, REQUEST, REPORTS].map(std::env::var) else { return };
+    let [dir, request, reports] = [DIR, REQUEST, REPORTS].map(|name| std::env::var(name).unwrap());
     let (request, reports): (Request, usize) = (serde_json::from_str(&request).unwrap(), reports.parse().unwrap());
     let (progress, mut seen) = watch::channel(Progress::default());
     let counting = async move {
@@ -55,8 +55,7 @@ async fn child() {
 
 /// Starts the child and kills it after `reports` reports of its progress. Returns whether the restore was complete before.
 fn run_and_kill(dir: &Path, request: &str, reports: usize) -> bool {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "killed::child", "--nocapture"])
+    let mut child = this_test()
         .envs([(REQUEST, request), (REPORTS, &reports.to_string())])
         .env(DIR, dir)
         .stdin(Stdio::piped())
@@ -74,6 +73,10 @@ fn run_and_kill(dir: &Path, request: &str, reports: usize) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_that_is_killed_at_any_moment_continues() {
+    if std::env::var_os(DIR).is_some() {
+        return child().await;
+    }
+
     let mut cluster = Cluster::start().await;
     let value = |number: u32| Some(format!("{number} {}", "x".repeat(300_000)));
     for number in 0..60 {

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use understudy_engine::{Engine, EngineConfig, SystemClock};
 use understudy_store::{RocksConfig, RocksStore};
+use understudy_testkit::isolation::this_test;
 use understudy_types::{Lsn, Position, RequestId, TimelineId};
 use understudy_wal::RealFiles;
 
@@ -49,12 +50,9 @@ fn numbered(run: u32, number: u32) -> Commit {
     Commit { request_id: Some(id(run, number)), ..local(vec![put(&key, &value), put("last", &key)]) }
 }
 
-/// The process to kill. It does nothing unless the test below started it.
-#[tokio::test(flavor = "multi_thread")]
-async fn child() {
-    let (Ok(dir), Ok(run)) = (std::env::var(DIR), std::env::var(RUN)) else { return };
-    let run: u32 = run.parse().unwrap();
-    let engine = open(Path::new(&dir));
+/// The process to kill.
+async fn child(dir: &Path, run: u32) {
+    let engine = open(dir);
     let _safe = follow_flush(&engine);
     let mut in_flight = std::collections::VecDeque::new();
     for number in 0.. {
@@ -69,13 +67,7 @@ async fn child() {
 
 /// Starts the child, reads `lines` acknowledgements, kills the child, and reads the rest of its output.
 fn run_and_kill(dir: &Path, run: u32, lines: usize) -> Vec<(u32, Position)> {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "kill::child", "--nocapture"])
-        .env(DIR, dir)
-        .env(RUN, run.to_string())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut child = this_test().env(DIR, dir).env(RUN, run.to_string()).stdout(Stdio::piped()).spawn().unwrap();
     let mut output = BufReader::new(child.stdout.take().unwrap());
     let mut acknowledged = Vec::new();
     let mut line = String::new();
@@ -99,6 +91,10 @@ fn run_and_kill(dir: &Path, run: u32, lines: usize) -> Vec<(u32, Position)> {
 /// INV-DURABLE (the local part) and INV-REDO, with kill -9 at arbitrary moments.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_commits_survive_kill_9() {
+    if let [Ok(dir), Ok(run)] = [DIR, RUN].map(std::env::var) {
+        return child(Path::new(&dir), run.parse().unwrap()).await;
+    }
+
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged: BTreeMap<(u32, u32), Position> = BTreeMap::new();
     for run in 0..RUNS {
