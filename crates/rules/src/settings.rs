@@ -194,7 +194,7 @@ pub enum LinearizableReads {
     /// It asks a majority of voters after the read has arrived. This depends on no clock.
     Quorum,
     /// It uses leases of a majority. The rates of the nodes' clocks must not differ by more than the margin. See
-    /// [`crate::lease`].
+    /// [`crate::reads::read_lease`].
     Lease,
 }
 

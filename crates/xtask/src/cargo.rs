@@ -39,6 +39,8 @@ fn target_dir_from(set: Option<&OsStr>, home: Option<&OsStr>, root: &Path) -> Pa
 /// The crate `etcd-client` is optional, because its build needs protoc.
 pub const ETCD_CLIENT: &str = "--features=cluster-tests/etcd-client";
 
+pub const WORKSPACE_WRAPPER: &str = "RUSTC_WORKSPACE_WRAPPER";
+
 /// The profiles of `Cargo.toml` in which tests run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
@@ -68,18 +70,25 @@ impl Profile {
         prerequisites::compilers()?;
         if self == Self::Heavy {
             prerequisites::etcd::protoc()?;
+            prerequisites::for_linting()?;
         }
         rocksdb::download_or_compile()
     }
 
     /// All builds of a profile have the same features, so that they share their dependencies.
-    pub fn features(self) -> Option<&'static str> {
-        (self == Self::Heavy).then_some(ETCD_CLIENT)
+    ///
+    /// Clippy compiles the workspace for the heavy profile. A run of its own would check all crates and dependencies a second time.
+    pub fn configure(self, command: &mut Command) {
+        set_test_environment(command);
+        if self == Self::Heavy {
+            command.arg("--all-features");
+            command.env(WORKSPACE_WRAPPER, "clippy-driver").env("CLIPPY_ARGS", "-Dwarnings");
+        }
     }
 
     pub fn cargo(self, action: &str) -> Command {
         let mut cargo = command([action, "--profile", self.name()]);
-        set_test_environment(cargo.args(self.features()));
+        self.configure(&mut cargo);
         cargo
     }
 

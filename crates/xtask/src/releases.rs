@@ -108,6 +108,8 @@ fn server(commit: &str, profile: Profile, mut build: Command) -> Result<PathBuf>
 
     // The shared build directory has most dependencies already. The binary goes elsewhere, so the present one stays.
     build.env("CARGO_BUILD_BUILD_DIR", cargo::target_dir()).env("CARGO_TARGET_DIR", source.join("target"));
+    // A release cannot be corrected for the lints of a later toolchain.
+    build.env_remove(cargo::WORKSPACE_WRAPPER);
     cargo::checked(build.env("CARGO_INCREMENTAL", "0").current_dir(&source))?;
 
     files::copy(&source.join("target").join(profile.directory()).join("understudy"), &server)?;

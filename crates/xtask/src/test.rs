@@ -1,5 +1,6 @@
 //! `cargo xtask test`: builds the tests, provides what the selected ones need, and runs them.
 
+mod docs;
 mod linters;
 mod listing;
 mod needs;
@@ -12,6 +13,7 @@ use anyhow::Result;
 
 use self::needs::Provider;
 pub use self::options::Options;
+use self::options::Part;
 use self::steps::{Steps, side_by_side};
 use crate::cargo::{self, Profile};
 use crate::prerequisites;
@@ -27,16 +29,24 @@ pub fn run(options: &Options, environment: &[(&str, &str)]) -> Result<ExitCode> 
 
     prerequisites::program("curl", "--version")?;
     steps.run("RocksDB and tools", || profile.prepare())?;
+    if options.long == Some(Some(Part::Links)) {
+        return docs::check_links(profile).map(|()| ExitCode::SUCCESS);
+    }
     if options.is_whole_suite() {
         steps.run("linters", linters::run)?;
+        if options.long.is_some() {
+            steps.run("links in doc comments", || docs::check_links(profile))?;
+        }
     }
 
     let mut provider = Provider::new(profile, nextest("run", options, &targets)?);
     let building = || build(options, &targets);
     if options.is_whole_suite() {
         // Installations mostly wait. They stay on this thread, because dockerd ends with the thread that has started it.
-        steps.run("build, beside other programs", || side_by_side(building, || provider.install_programs()))?;
-        steps.run("doctests", || cargo::checked(profile.cargo("test").args(["--workspace", "--doc"])))?;
+        steps.run("build with clippy, beside other programs", || {
+            side_by_side(building, || provider.install_programs())
+        })?;
+        steps.run("doctests", || docs::run_examples(profile))?;
     } else {
         steps.run("build", building)?;
     }
@@ -66,18 +76,20 @@ fn is_ci() -> bool {
 fn nextest(action: &str, options: &Options, targets: &[String]) -> Result<Command> {
     let profile = options.profile();
     let mut command = Command::new(prerequisites::nextest()?);
-    command.args(["nextest", action, "--cargo-profile", profile.name()]).args(profile.features());
-    cargo::set_test_environment(command.args(targets).args(options.selection()));
+    command.args(["nextest", action, "--cargo-profile", profile.name()]);
+    profile.configure(command.args(targets).args(options.selection()));
     Ok(command)
 }
 
 fn build(options: &Options, targets: &[String]) -> Result<()> {
     let profile = options.profile();
-    let mut tests = profile.cargo("test");
+    // Clippy must also see the targets that no test needs, such as benchmarks.
+    let (action, flag) = if options.is_whole_suite() { ("build", "--all-targets") } else { ("test", "--no-run") };
+    let mut tests = profile.cargo(action);
     if profile == Profile::Heavy && std::env::var_os("RUSTC_WRAPPER").is_none() {
         tests.env("RUSTC_WRAPPER", cargo::workspace_root().join("crates/xtask/rustc-tests"));
     }
-    cargo::checked(tests.arg("--no-run").args(targets))?;
+    cargo::checked(tests.arg(flag).args(targets))?;
 
     if options.may_start_servers() {
         profile.build(&["understudy"])?;

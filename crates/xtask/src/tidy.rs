@@ -17,7 +17,7 @@ mod edges;
 mod invariants;
 mod links;
 mod sizes;
-mod source;
+pub mod source;
 mod words;
 
 use std::path::Path;

@@ -76,7 +76,7 @@ pub struct NodeReport {
     /// Set after the node sealed for an election: it acknowledges nothing below this timeline (INV-SEALED).
     pub seal: Option<Seal>,
     /// The remaining time of the leases that the node granted as a voter, in milliseconds; zero if none runs
-    /// ([`crate::lease`]). In a report with a complete seal, the value was read after the seal.
+    /// ([`crate::reads::read_lease`]). In a report with a complete seal, the value was read after the seal.
     pub lease_left_ms: u64,
     pub wal: WalReport,
     pub peers: PeerReport,

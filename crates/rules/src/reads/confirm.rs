@@ -13,7 +13,7 @@
 //! confirmed_round() = 5; the read waits for 6; commits may be acknowledged until 200 + primary_timeout
 //! ```
 //!
-//! With `linearizable_reads = lease` an answer may also grant a lease ([`crate::lease`]). Leases are counted in the
+//! With `linearizable_reads = lease` an answer may also grant a lease ([`crate::reads::read_lease`]). Leases are counted in the
 //! same way: a majority of the current voters is needed, and this node counts as one of them until it seals.
 //!
 //! An answer never counts for a round that was started after the beat that it answers. A later refusal does not revoke

@@ -1,15 +1,14 @@
-//! The formatters, linters and type checkers of all languages.
+//! The formatters, linters and type checkers of all languages. Clippy runs as a part of the build instead.
 
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cargo::{self, Profile};
-use crate::prerequisites::{self, NO_MICROMAMBA, from_conda_forge, tools_dir};
+use crate::cargo;
+use crate::prerequisites::{NO_MICROMAMBA, from_conda_forge, tools_dir};
 use crate::{npm, python, tidy};
 
 pub fn run() -> Result<()> {
-    prerequisites::for_linting()?;
     cargo::run(["fmt", "--all", "--check"])?;
     ensure!(tidy::run(&cargo::workspace_root())? == ExitCode::SUCCESS, "tidy has found errors");
 
@@ -25,8 +24,5 @@ pub fn run() -> Result<()> {
         let binary = from_conda_forge(&tools_dir(), name, &[package])?.context(NO_MICROMAMBA)?;
         cargo::checked(Command::new(binary).args(arguments).current_dir(cargo::workspace_root()))?;
     }
-
-    // In the profile of the tests, clippy shares their build scripts and macros.
-    let mut clippy = Profile::Heavy.cargo("clippy");
-    cargo::checked(clippy.args(["--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"]))
+    Ok(())
 }

@@ -9,7 +9,7 @@ use crate::metadata::{self, Target};
 
 /// Cargo enables the features that the selected packages need. These three together need all that the workspace does, so
 /// every selection with them reuses the same build of the dependencies.
-const ALWAYS_SELECTED: [&str; 3] = ["understudy", "understudy-sim", "benches"];
+pub const ALWAYS_SELECTED: [&str; 3] = ["understudy", "understudy-sim", "benches"];
 const STARTING_SERVERS: [&str; 2] = ["cluster-tests", "benches"];
 
 #[derive(Debug, Default, Args)]
@@ -48,6 +48,8 @@ pub enum Part {
     Kubernetes,
     /// Compose on an image that is built from source.
     Compose,
+    /// The links in doc comments.
+    Links,
 }
 
 impl Part {
@@ -63,6 +65,7 @@ impl Part {
             Self::Damage => "test(each_file::long::)",
             Self::Kubernetes => "test(chart::long::)",
             Self::Compose => "test(compose::long::)",
+            Self::Links => "none()",
         }
     }
 }

@@ -40,7 +40,7 @@ pub enum Basis {
 ///
 /// - (a) A majority of voters has sealed.
 /// - (b) The old primary has sealed, or a majority of voters has sealed and their leases have expired, so that no node
-///   answers reads by a lease any more ([`crate::lease`]).
+///   answers reads by a lease any more ([`crate::reads::read_lease`]).
 /// - (c) The old primary is counted, or `max(1, |members| - acks + 1)` members of the sync list are. With an empty list
 ///   or zero acks only the old primary is sufficient. In mode `async` a node is sufficient whose position is at most
 ///   `max_lag_on_failover_bytes` behind the last known end of the old primary's WAL. In a cluster without history any
