@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle, Thread};
 
 use anyhow::{Context, Result};
-use rustix::process::setpriority_process;
+use rustix::process::{Signal, getpriority_process, set_parent_process_death_signal, setpriority_process, setsid};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::sync::Notify;
 
@@ -42,6 +42,10 @@ impl Settle {
         let mut one = CpuSet::new();
         one.set(processors[worker % processors.len()]);
         sched_setaffinity(None, &one).context("cannot choose a processor")?;
+        if let Err(error) = form_scheduling_group() {
+            eprintln!("cannot form a scheduling group, so other processes may slow this one down: {error}");
+        }
+
         let (asked, answered, answer) = (AtomicU64::new(0), AtomicU64::new(0), Notify::new());
         let shared = Arc::new(Shared { asked, answered, simulation: thread::current(), answer });
         let for_thread = Arc::clone(&shared);
@@ -72,6 +76,20 @@ impl Settle {
             thread::park();
         }
     }
+}
+
+/// With autogroups, Linux shares a processor between sessions first, and priorities count only within each. In a session of its
+/// own, the thread with the lowest priority therefore does not wait for other processes at every step.
+fn form_scheduling_group() -> std::io::Result<()> {
+    // A new session would undo `nice`.
+    if getpriority_process(None)? > 0 {
+        return Ok(());
+    }
+
+    // Ctrl-C does not reach another session.
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    setsid()?;
+    Ok(())
 }
 
 impl Shared {
