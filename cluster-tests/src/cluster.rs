@@ -191,7 +191,11 @@ impl Cluster {
 
     /// A client that sends requests to this node only and waits at most `timeout` for each response.
     pub fn client(&self, name: &str, timeout: Duration) -> NodeClient {
-        NodeClient::new(&self.dialer, self.address(name), timeout).expect("the address is valid")
+        let client = NodeClient::new(&self.dialer, self.address(name), timeout).expect("the address is valid");
+        match &self.control {
+            Some(control) => client.in_simulation(Arc::clone(control)),
+            None => client,
+        }
     }
 
     /// The process ids of the started nodes, by node name.
@@ -274,6 +278,15 @@ impl Cluster {
     /// Tells the server to read its configuration file again.
     pub fn reload(&mut self, name: &str) -> Result<()> {
         self.server(name)?.signal(Signal::HUP)
+    }
+
+    /// Sends SIGTERM, and does not wait.
+    pub fn terminate(&mut self, name: &str) -> Result<()> {
+        if let Some(control) = &self.control {
+            control.terminate(name);
+            return Ok(());
+        }
+        self.server(name)?.signal(Signal::TERM)
     }
 
     /// Sends SIGTERM and waits until the process has exited.

@@ -3,6 +3,7 @@
 //! All scenarios run in the simulation (`crates/sim`), and some of them also with real servers (`tests/cluster/failover/comeback.rs`).
 
 mod damage;
+mod networks;
 
 use std::time::Duration;
 
@@ -60,6 +61,16 @@ pub enum Scene {
     ForgetfulWitness,
     /// All nodes start before the disks of their WAL are mounted, and keep running until then.
     LateWalDisks,
+    /// In mode `required`, the primary restarts while its only standby is down, and clients repeat their commits.
+    RetryAfterRestart,
+    /// An operator moves the primary to a standby that seals much later than the other nodes, and back.
+    DistantStandby,
+    /// The primary is stopped in order, and its only standby seals much later than the witness.
+    StopBesideSlowStandby,
+    /// In mode `required`, a commit needs longer to reach the standbys than the timeouts of their streams.
+    ThinLinks,
+    /// Only small packets leave the primary, so its standbys reconnect and receive nothing. One of them may come and go, too.
+    BlackHole { has_flapping_node: bool },
 }
 
 /// A cluster under load, and the initial roles.
@@ -117,6 +128,10 @@ fn of_size(nodes: usize) -> Options {
     Options { names, ..Options::default() }
 }
 
+fn led_by_n1() -> Options {
+    Options::default().node("n1", &["--failover-priority", "2"])
+}
+
 /// Creates the data directories with fixed node ids instead of random ones.
 fn choose_node_ids(cluster: &Cluster, ids: [u64; 3]) -> Result<()> {
     for (name, id) in cluster.names().iter().zip(ids) {
@@ -132,7 +147,7 @@ fn choose_node_ids(cluster: &Cluster, ids: [u64; 3]) -> Result<()> {
 }
 
 impl Scene {
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 20] = [
         Self::PrimaryCutOff,
         Self::UnreachableLeader { nodes: 3 },
         Self::UnreachableLeader { nodes: 5 },
@@ -147,6 +162,12 @@ impl Scene {
         Self::ActionOnHungDisk,
         Self::ForgetfulWitness,
         Self::LateWalDisks,
+        Self::RetryAfterRestart,
+        Self::DistantStandby,
+        Self::StopBesideSlowStandby,
+        Self::ThinLinks,
+        Self::BlackHole { has_flapping_node: false },
+        Self::BlackHole { has_flapping_node: true },
     ];
 
     /// The cluster in which it plays.
@@ -173,6 +194,16 @@ impl Scene {
             }
             Self::NoStreamsFromNewPrimary => of_size(5).sync("ANY 1 (*)", "required"),
             Self::NoStreams | Self::NoStreamsAnywhere => Options::default().sync("ANY 1 (*)", "required"),
+            Self::RetryAfterRestart => Options::default().sync("ANY 1 (*)", "required").node("n3", &["--witness"]),
+            Self::DistantStandby => led_by_n1().primary_timeout(networks::FAR_TIMEOUT),
+            Self::StopBesideSlowStandby => {
+                led_by_n1().primary_timeout(networks::FAR_TIMEOUT).node("n3", &["--witness"])
+            }
+            Self::ThinLinks => led_by_n1().sync("ANY 1 (*)", "required"),
+            Self::BlackHole { has_flapping_node } => {
+                let options = of_size(if has_flapping_node { 5 } else { 3 });
+                options.sync("ANY 1 (*)", "required").primary_timeout(networks::LONG_TIMEOUT)
+            }
         }
     }
 
@@ -196,6 +227,11 @@ impl Scene {
             Self::ActionOnHungDisk => case.action_on_hung_disk().await,
             Self::ForgetfulWitness => case.forgetful_witness().await,
             Self::LateWalDisks => case.late_wal_disks().await,
+            Self::RetryAfterRestart => case.retry_after_restart().await,
+            Self::DistantStandby => case.distant_standby().await,
+            Self::StopBesideSlowStandby => case.stop_beside_slow_standby().await,
+            Self::ThinLinks => case.thin_links().await,
+            Self::BlackHole { has_flapping_node } => case.black_hole(has_flapping_node).await,
             Self::NoRaftMessages => case.no_raft_messages().await,
             Self::NoStreamsFromNewPrimary => case.no_streams_from_new_primary().await,
         }

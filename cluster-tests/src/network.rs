@@ -210,6 +210,11 @@ impl Network {
             Rule::Drop { at, from } => {
                 tools::iptables(&self.namespace(at), &[verb, "INPUT", "-s", &self.address(from), "-j", "DROP"])
             }
+            Rule::DropLarge { at, from } => {
+                let (from, large) = (self.address(from), format!("{}:65535", Rule::SMALL_PACKET_BYTES + 1));
+                let rule = [verb, "INPUT", "-s", &from, "-m", "length", "--length", &large, "-j", "DROP"];
+                tools::iptables(&self.namespace(at), &rule)
+            }
             Rule::Lose { at, from, percent } => {
                 let (from, share) = (self.address(from), format!("{:.2}", f64::from(*percent) / 100.0));
                 let at_random = ["-m", "statistic", "--mode", "random", "--probability", &share];

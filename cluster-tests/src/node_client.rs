@@ -3,6 +3,7 @@
 //! The Rust client finds the current primary by itself. A test of a deposed primary must send its requests to that
 //! node, and they must not be forwarded.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
@@ -21,6 +22,8 @@ use understudy_api::v1::verification_client::VerificationClient;
 use understudy_net::{Dialer, Tuning};
 use understudy_types::Position;
 
+use crate::cluster::Control;
+
 pub(crate) const TUNING: Tuning = Tuning { ping_while_idle: false, ..Tuning::PEER };
 /// A page of a scan holds values of up to 4 MiB.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -36,6 +39,7 @@ pub struct NodeClient {
     cluster: ClusterClient<Channel>,
     timeout: Duration,
     allows_forwarding: bool,
+    simulation: Option<Arc<dyn Control>>,
 }
 
 impl NodeClient {
@@ -47,7 +51,22 @@ impl NodeClient {
         let slots = SlotsClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let verification = VerificationClient::new(channel.clone());
         let cluster = ClusterClient::new(channel);
-        Ok(NodeClient { kv, leases, two_phase, slots, verification, cluster, timeout, allows_forwarding: false })
+        Ok(NodeClient {
+            kv,
+            leases,
+            two_phase,
+            slots,
+            verification,
+            cluster,
+            timeout,
+            allows_forwarding: false,
+            simulation: None,
+        })
+    }
+
+    /// Allows for the latency of a simulation, and lets it check each acknowledgement.
+    pub(crate) fn in_simulation(self, control: Arc<dyn Control>) -> Self {
+        Self { timeout: self.timeout + control.latency(), simulation: Some(control), ..self }
     }
 
     /// Lets the node forward requests to the primary, as it does for a plain stub.
@@ -167,7 +186,12 @@ impl NodeClient {
 
     pub async fn commit(&self, request: v1::CommitRequest) -> Result<v1::CommitResponse, Status> {
         let mut kv = self.kv.clone();
-        self.bounded(request, async |request| kv.commit(request).await).await
+        let is_durable = waits_for_flushes(request.durability());
+        let done = self.bounded(request, async |request| kv.commit(request).await).await?;
+        if is_durable || done.already_done {
+            self.note_durable(done.position);
+        }
+        Ok(done)
     }
 
     pub async fn commit_batch(&self, commits: Vec<v1::CommitRequest>) -> Result<v1::CommitBatchResponse, Status> {
@@ -177,7 +201,12 @@ impl NodeClient {
 
     pub async fn txn(&self, request: v1::TxnRequest) -> Result<v1::TxnResponse, Status> {
         let mut kv = self.kv.clone();
-        self.bounded(request, async |request| kv.txn(request).await).await
+        let is_durable = waits_for_flushes(request.durability());
+        let done = self.bounded(request, async |request| kv.txn(request).await).await?;
+        if is_durable || done.already_done {
+            self.note_durable(done.position);
+        }
+        Ok(done)
     }
 
     /// The timeout holds only for the start of the stream.
@@ -209,7 +238,8 @@ impl NodeClient {
 
     pub async fn prepare(&self, request: v1::PrepareRequest) -> Result<v1::TxnResponse, Status> {
         let mut two_phase = self.two_phase.clone();
-        self.bounded(request, async |request| two_phase.prepare(request).await).await
+        let answer = self.bounded(request, async |request| two_phase.prepare(request).await).await;
+        answer.inspect(|done| self.note_durable(done.position))
     }
 
     /// Commits a prepared transaction, or else rolls it back.
@@ -219,10 +249,11 @@ impl NodeClient {
         commit: bool,
     ) -> Result<v1::CommitResponse, Status> {
         let mut two_phase = self.two_phase.clone();
-        match commit {
+        let answer = match commit {
             true => self.bounded(request, async |request| two_phase.commit_prepared(request).await).await,
             false => self.bounded(request, async |request| two_phase.rollback_prepared(request).await).await,
-        }
+        };
+        answer.inspect(|done| self.note_durable(done.position))
     }
 
     pub async fn prepared(&self) -> Result<v1::ListPreparedResponse, Status> {
@@ -336,9 +367,19 @@ impl NodeClient {
         request
     }
 
+    fn note_durable(&self, commit: Option<v1::Position>) {
+        if let (Some(simulation), Some(commit)) = (&self.simulation, commit) {
+            simulation.note_durable(commit.into());
+        }
+    }
+
     fn late(&self) -> Status {
         Status::new(Code::DeadlineExceeded, format!("no answer within {} ms", self.timeout.as_millis()))
     }
+}
+
+fn waits_for_flushes(level: v1::Durability) -> bool {
+    matches!(level, v1::Durability::On | v1::Durability::RemoteApply)
 }
 
 pub fn read_options(consistency: v1::Consistency) -> v1::ReadOptions {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::network::Network;
 
@@ -60,6 +61,16 @@ impl Options {
     pub fn lease(mut self, length: &str) -> Self {
         let setting = ["--linearizable-reads", "lease", "--primary-lease", length];
         self.arguments.extend(setting.map(str::to_owned));
+        self
+    }
+
+    /// Sets `--primary-timeout`, in place of an earlier value.
+    pub fn primary_timeout(mut self, timeout: Duration) -> Self {
+        const FLAG: &str = "--primary-timeout";
+        if let Some(at) = self.arguments.iter().position(|argument| argument == FLAG) {
+            self.arguments.drain(at..at + 2);
+        }
+        self.arguments.extend([FLAG.to_owned(), format!("{}ms", timeout.as_millis())]);
         self
     }
 

@@ -5,6 +5,9 @@
 //! | module | what it contains |
 //! |---|---|
 //! | [`fault`] | the faults: how they are chosen, started and healed |
+//! | [`flapping`] | a node that comes and goes |
+//! | [`surroundings`] | the distances, links and disks of a simulated cluster |
+//! | [`promises`] | checks what operators are told |
 //! | [`alive`] | decides whether the cluster must accept writes during the current faults (INV-ALIVE) |
 //! | [`operator`] | changes settings, moves the primary and restarts servers meanwhile |
 //! | [`disks`] | disks that can be filled and frozen |
@@ -16,8 +19,11 @@
 pub mod alive;
 pub mod disks;
 pub mod fault;
+pub mod flapping;
 pub mod operator;
+pub mod promises;
 pub mod round;
+pub mod surroundings;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,13 +32,15 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
-use clap::{Parser, ValueEnum};
+use clap::Parser;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use understudy_testkit::random::Random;
 
 use self::disks::Disks;
 use self::fault::Kind;
 use self::round::Round;
+use self::surroundings::Surroundings;
 use crate::cluster::{self, Cluster};
 use crate::network::Network;
 use crate::node_client::random_request_id;
@@ -42,13 +50,15 @@ use crate::workload::Load;
 /// With default settings, writes must resume within this time.
 const BOUND: Duration = Duration::from_secs(10);
 /// With other settings, INV-ALIVE allows this time in addition to `primary_timeout`.
-const BOUND_BEYOND_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const BOUND_BEYOND_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum length of a round. The recorded history is kept in memory until the end of the round.
 const ROUND_MAX: Duration = Duration::from_secs(300);
 /// No new round starts if less time than this remains.
 const ROUND_MIN: Duration = Duration::from_secs(30);
 /// Longer than a failover, and short enough for the final checks to wait for it.
 const APPLY_DELAY: &str = "4s";
+/// The possible values of `primary_timeout` in a harsh round, unless its distances need more.
+const TIMEOUTS_SECONDS: [u64; 5] = [1, 1, 1, 2, 6];
 const SITES: [&str; 3] = ["east", "west", "north"];
 
 #[derive(Debug, Clone, Parser)]
@@ -70,7 +80,7 @@ pub struct Options {
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=5))]
     pub nodes: Option<u8>,
     /// Kinds of faults to use
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Kind::value_variants().to_vec())]
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Kind::usual())]
     pub faults: Vec<Kind>,
     /// Pause of each client between two operations; a longer one leaves processor time for other work
     #[arg(long, value_name = "MS", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=200))]
@@ -92,6 +102,11 @@ pub struct Plan {
     pub any_node: bool,
     /// Whether one node is a delayed standby.
     pub is_delayed: bool,
+    pub surroundings: Surroundings,
+    /// See [`Plan::harsh`].
+    pub is_harsh: bool,
+    /// Whether a node comes and goes as long as there are faults.
+    pub has_flapping_node: bool,
     /// Describes the number of nodes and the settings in the output.
     pub text: String,
     /// The clock of the servers' logs.
@@ -181,8 +196,7 @@ impl Plan {
             }
         } else {
             let (rule, timeout) = (format!("ANY {} (*)", nodes / 2), Duration::from_secs(2));
-            let mut servers = servers.sync(&rule, "required");
-            servers.arguments.extend(["--primary-timeout".to_owned(), format!("{}s", timeout.as_secs())]);
+            let servers = servers.sync(&rule, "required").primary_timeout(timeout);
             let settings = format!("sync_mode = required, {rule}, primary_timeout = {} s", timeout.as_secs());
             (servers, timeout + BOUND_BEYOND_TIMEOUT, settings)
         };
@@ -214,7 +228,40 @@ impl Plan {
         let kinds = options.faults.iter().copied().filter(|kind| nodes > 1 || kind.stops_nodes()).collect();
         let more = if servers.joining.is_empty() { "" } else { ", later one more" };
         let text = format!("{nodes} node{}{more}, {settings}", if nodes == 1 { "" } else { "s" });
-        Plan { seed, options: servers, bound, kinds, any_node, is_delayed, text, time: SystemTime::now }
+        Plan {
+            seed,
+            options: servers,
+            bound,
+            kinds,
+            any_node,
+            is_delayed,
+            surroundings: Surroundings::default(),
+            is_harsh: false,
+            has_flapping_node: false,
+            text,
+            time: SystemTime::now,
+        }
+    }
+
+    /// Adds surroundings, large commits, links that pass only small packets, sometimes a node that comes and goes, and the
+    /// checks of [`promises`]. Only a simulation can provide the surroundings.
+    pub fn harsh(mut self, random: &mut Random) -> Plan {
+        self.is_harsh = true;
+        self.surroundings = Surroundings::draw(random, &self.options.names);
+
+        let timeout = Duration::from_secs(random.pick(&TIMEOUTS_SECONDS)).max(self.surroundings.primary_timeout_min());
+        self.options = self.options.primary_timeout(timeout);
+        self.bound = timeout + BOUND_BEYOND_TIMEOUT;
+        self.text += &format!("; but primary_timeout = {timeout:?}, {}", self.surroundings);
+
+        let nodes = self.options.names.len() - self.options.joining.len();
+        if nodes > 1 {
+            self.kinds.extend([Kind::SmallPackets; 2]);
+        }
+        // Only five nodes must accept writes with a fault beside such a node.
+        let one_in = if nodes >= 5 { 2 } else { 6 };
+        self.has_flapping_node = nodes >= 3 && self.options.joining.is_empty() && random.below(one_in) == 0;
+        self
     }
 
     /// Adds the clients that every round has.
@@ -300,7 +347,7 @@ impl Options {
         if let Some(nodes) = self.nodes {
             command.push_str(&format!(" --nodes {nodes}"));
         }
-        if self.faults.len() < Kind::value_variants().len() {
+        if self.faults != Kind::usual() {
             let names: Vec<String> = self.faults.iter().map(|kind| kind.name()).collect();
             command.push_str(&format!(" --faults {}", names.join(",")));
         }

@@ -13,6 +13,8 @@ pub struct Fault {
 pub enum Rule {
     /// Drops all packets from one node.
     Drop { at: String, from: String },
+    /// Drops the packets from one node that are larger than [`Rule::SMALL_PACKET_BYTES`].
+    DropLarge { at: String, from: String },
     /// Drops each packet from one node with this probability.
     Lose {
         at: String,
@@ -27,6 +29,10 @@ pub enum Rule {
     Discard(Inbound),
     /// Limits the send rate of a node.
     Narrow { at: String, kbit_per_s: u32 },
+}
+
+impl Rule {
+    pub const SMALL_PACKET_BYTES: usize = 1_400;
 }
 
 /// Packets to a server's port.
@@ -68,6 +74,13 @@ impl Fault {
     /// Drops all packets from a node to the others.
     pub fn no_outbound(node: &str, others: &[&str]) -> Fault {
         others.iter().fold(Self::none(), |fault, other| fault.and(Self::one_way(node, other)))
+    }
+
+    /// Drops the large packets from a node to the others, as a wrong MTU does.
+    pub fn only_small_packets(node: &str, others: &[&str]) -> Fault {
+        Fault {
+            rules: others.iter().map(|at| Rule::DropLarge { at: (*at).to_owned(), from: node.to_owned() }).collect(),
+        }
     }
 
     /// Drops packets between these nodes at random.
@@ -123,7 +136,9 @@ mod tests {
     fn pair(rule: &Rule) -> Option<(&str, &str)> {
         match rule {
             Rule::Drop { at, from } => Some((from, at)),
-            Rule::Lose { .. } | Rule::Reset(_) | Rule::Discard(_) | Rule::Narrow { .. } => None,
+            Rule::DropLarge { .. } | Rule::Lose { .. } | Rule::Reset(_) | Rule::Discard(_) | Rule::Narrow { .. } => {
+                None
+            }
         }
     }
 

@@ -37,9 +37,16 @@ pub enum Kind {
     FullDisk,
     /// Freeze disks: writes do not return
     HungDisk,
+    /// Pass only small packets, as with a wrong MTU
+    SmallPackets,
 }
 
 impl Kind {
+    /// The kinds that a cluster with default settings overcomes in 10 s.
+    pub fn usual() -> Vec<Self> {
+        Self::value_variants().iter().copied().filter(|kind| *kind != Self::SmallPackets).collect()
+    }
+
     /// The name on the command line.
     pub fn name(self) -> String {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
@@ -131,6 +138,14 @@ impl Fault {
                 (one, verb, network::Fault::unanswered(node, &others, Some(traffic)))
             }
             (Kind::Refuse, _) => (one, "refused all connections to NODES", network::Fault::refused(node, &others)),
+            (Kind::SmallPackets, 0) => {
+                let there = network::Fault::only_small_packets(node, &[other]);
+                let back = network::Fault::only_small_packets(other, &[node]);
+                (one, "dropped large packets between NODES and OTHER", there.and(back))
+            }
+            (Kind::SmallPackets, _) => {
+                (one, "dropped large packets from NODES", network::Fault::only_small_packets(node, &others))
+            }
             (Kind::Slow, 0) if targets.len() > 1 => {
                 (&targets[..], "dropped 10% of the packets between NODES", network::Fault::loss(&all, LOSS_PERCENT))
             }
@@ -147,11 +162,19 @@ impl Fault {
 
     /// Hits all `nodes` of a site at once. After a cut, they still reach each other and the clients. `names` are all nodes.
     pub fn of_site(kind: Kind, site: &str, nodes: Vec<String>, names: &[String]) -> Fault {
+        let text = format!("lost site {site} with {} by a {}", nodes.join(" and "), kind.name());
+        Self::loss(kind, nodes, names, text)
+    }
+
+    /// Like [`Fault::of_site`], for one node.
+    pub fn of_node(kind: Kind, name: &str, names: &[String]) -> Fault {
+        Self::loss(kind, vec![name.to_owned()], names, format!("lost {name} by a {}", kind.name()))
+    }
+
+    fn loss(kind: Kind, nodes: Vec<String>, names: &[String], text: String) -> Fault {
         let rest: Vec<&str> = names.iter().filter(|name| !nodes.contains(name)).map(String::as_str).collect();
         let cuts = nodes.iter().filter(|_| kind == Kind::Cut).map(|node| network::Fault::isolated(node, &rest));
         let network = cuts.fold(network::Fault::none(), network::Fault::and);
-
-        let text = format!("lost site {site} with {} by a {}", nodes.join(" and "), kind.name());
         Fault { kind, nodes, text, network, hung: Vec::new() }
     }
 
@@ -168,7 +191,7 @@ impl Fault {
                 self.hung = nodes.filter(is_real).map(|name| disk(disks, name)?.freeze()).collect::<Result<_>>()?;
                 Ok(())
             }
-            Kind::Cut | Kind::OneWay | Kind::Port | Kind::Traffic | Kind::Refuse | Kind::Slow => {
+            Kind::Cut | Kind::OneWay | Kind::Port | Kind::Traffic | Kind::Refuse | Kind::Slow | Kind::SmallPackets => {
                 cluster.set_fault(&self.network, true)
             }
         }
@@ -189,7 +212,7 @@ impl Fault {
                 self.hung.clear();
                 Ok(())
             }
-            Kind::Cut | Kind::OneWay | Kind::Port | Kind::Traffic | Kind::Refuse | Kind::Slow => {
+            Kind::Cut | Kind::OneWay | Kind::Port | Kind::Traffic | Kind::Refuse | Kind::Slow | Kind::SmallPackets => {
                 cluster.set_fault(&self.network, false)
             }
         }
@@ -202,7 +225,7 @@ impl Fault {
         }
         for rule in &self.network.rules {
             let link = match rule {
-                Rule::Drop { at, from } | Rule::Lose { at, from, .. } => (from, at),
+                Rule::Drop { at, from } | Rule::DropLarge { at, from } | Rule::Lose { at, from, .. } => (from, at),
                 Rule::Reset(inbound) | Rule::Discard(inbound) => {
                     let Some(from) = &inbound.from else { continue };
                     (from, &inbound.at)

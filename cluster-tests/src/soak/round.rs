@@ -2,6 +2,7 @@
 //! recorded history at the end.
 
 mod copies;
+mod harsh;
 mod members;
 mod sites;
 
@@ -15,6 +16,7 @@ use understudy_testkit::random::Random;
 use super::alive::{Broken, must_accept_writes};
 use super::disks::Disks;
 use super::fault::{Fault, Kind, Target};
+use super::flapping::Flapping;
 use super::operator::{Restarts, operate};
 use super::{Plan, Report};
 use crate::cluster::WAIT_MAX;
@@ -29,6 +31,12 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// The possible durations of a fault, in seconds. The long ones show whether the other nodes take over.
 const FAULT_SECONDS: [u64; 6] = [1, 2, 4, 7, 12, 18];
+/// In a harsh round, a fault of this duration lasts until writes have resumed, because the bound is longer than any fault.
+const LONG_FAULT: Duration = Duration::from_secs(7);
+/// While the last write is this recent, there is no outage.
+const RECENT: Duration = Duration::from_secs(1);
+/// The interval between two status requests during an outage that the faults excuse.
+const EXCUSED_POLL: Duration = Duration::from_secs(1);
 /// The pause between a heal and the next fault, if the next fault does not wait until all nodes are back.
 const PAUSE_AFTER_HEAL: Duration = Duration::from_secs(1);
 /// After an outage that is too long, the soak waits this long for the next write, so that the report shows whether
@@ -61,13 +69,18 @@ pub struct Round<'a> {
     may_exit: BTreeSet<String>,
     /// The node that is being replaced or reverted, moves or joins. It need not work.
     newcomer: Option<String>,
-    /// A node that leaves the cluster. It gets no faults, and is not restarted.
+    /// A node that leaves the cluster, or comes and goes. It gets no faults, and is not restarted.
     leaving: Option<String>,
     /// Automatic failover is off.
     is_paused: bool,
     /// The status has said that writes go on during the active fault.
     is_promised: bool,
     restarts: Restarts,
+    flapping: Option<Flapping>,
+    /// The size of all large commits so far.
+    large_bytes: usize,
+    /// See [`EXCUSED_POLL`].
+    excused_until: Instant,
 }
 
 impl<'a> Round<'a> {
@@ -93,6 +106,9 @@ impl<'a> Round<'a> {
             is_paused: false,
             is_promised: false,
             restarts: Restarts::default(),
+            flapping: None,
+            large_bytes: 0,
+            excused_until: Instant::now(),
         }
     }
 
@@ -109,6 +125,7 @@ impl<'a> Round<'a> {
             outcome = verifying => outcome,
             () = operating, if !is_idle => Ok(()),
         };
+        let outcome = if outcome.is_ok() && self.plan.is_harsh { self.check_promises().await } else { outcome };
         let outcome = if outcome.is_ok() { self.lose_a_site().await } else { outcome };
         self.report.failovers += self.scenario.workload.progress().timeline().get() - first.get();
         outcome?;
@@ -127,6 +144,9 @@ impl<'a> Round<'a> {
         // The server may be a release in which this is not the default.
         if self.plan.any_node {
             self.turn("forward_to_primary", "on").await?;
+        }
+        if self.plan.has_flapping_node {
+            return self.inject_faults_while_flapping(end).await;
         }
         while Instant::now() < end {
             match self.random.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9]) {
@@ -203,6 +223,12 @@ impl<'a> Round<'a> {
 
     async fn begin_fault(&mut self) -> Result<()> {
         let targets = self.targets().await;
+        if self.plan.is_harsh
+            && self.random.pick(&[true, false, false])
+            && let Some(first) = targets.first()
+        {
+            self.begin_large_commit(first).await?;
+        }
         self.begin_fault_at(&targets).await
     }
 
@@ -214,7 +240,11 @@ impl<'a> Round<'a> {
         }
         let names = self.scenario.cluster.expected();
         let fault = Fault::draw(&mut self.random, &self.plan.kinds, targets, &names);
-        self.inject(fault, duration).await
+        self.inject(fault, duration).await?;
+        if self.plan.is_harsh && duration >= LONG_FAULT {
+            self.await_due_write().await?;
+        }
+        Ok(())
     }
 
     /// Starts the fault, and checks for `duration` that clients can write.
@@ -288,7 +318,7 @@ impl<'a> Round<'a> {
 
     /// Waits until all nodes are back.
     async fn settle(&mut self) -> Result<()> {
-        let (names, deadline) = (self.scenario.cluster.expected(), Instant::now() + WAIT_MAX);
+        let (names, deadline) = (self.scenario.cluster.expected(), Instant::now() + self.wait_max());
         loop {
             self.check_writes().await?;
             let view = self.scenario.cluster.view().await;
@@ -300,29 +330,45 @@ impl<'a> Round<'a> {
             ensure!(
                 Instant::now() < deadline,
                 "clients can write, but not all nodes are back {} s after the last fault; status of the nodes:\n{view}",
-                WAIT_MAX.as_secs()
+                self.wait_max().as_secs()
             );
             tokio::time::sleep(POLL).await;
         }
     }
 
+    /// How long the large commits may hold up an election, and then again the next commit or a seed.
+    fn backlog_time(&self) -> Duration {
+        2 * self.plan.surroundings.sending_time(self.large_bytes)
+    }
+
+    fn wait_max(&self) -> Duration {
+        WAIT_MAX + self.backlog_time()
+    }
+
     /// Fails if clients have not written for too long although the cluster must accept writes.
     async fn check_writes(&mut self) -> Result<()> {
         self.restart_ended()?;
+        if let Some(flapping) = &mut self.flapping {
+            flapping.advance(&mut self.scenario.cluster)?;
+        }
         let gap = self.write_gap();
         for active in &mut self.active {
             active.gap = active.gap.max(gap);
         }
+
         // Asks all nodes for their status, so it is only done when the result matters.
-        if gap > self.plan.bound.min(*self.longest()) {
+        let harmless = if self.flapping.is_some() { 2 * RECENT } else { self.plan.bound.min(*self.longest()) };
+        if gap > harmless && Instant::now() >= self.excused_until {
             if self.is_promised || self.must_accept_writes().await {
                 *self.longest() = gap.max(*self.longest());
-                if gap > self.plan.bound {
+                if gap > self.plan.bound + self.backlog_time() {
                     return self.fail_with_outage(gap).await;
                 }
-            } else if self.is_paused {
-                // An operator may replace the primary at any time. The cluster then needs the usual time.
+            } else if self.is_paused || self.flapping.is_some() {
+                // An operator or the returning node may allow an election at any time. The cluster then needs the usual time.
                 self.last_change = self.scenario.workload.recorder.now();
+            } else {
+                self.excused_until = Instant::now() + EXCUSED_POLL;
             }
         }
         Ok(())
@@ -343,6 +389,7 @@ impl<'a> Round<'a> {
     async fn must_accept_writes(&self) -> bool {
         let mut broken = Broken { nodes: self.newcomer.iter().cloned().collect(), ..Broken::default() };
         broken.nodes.extend(self.restarts.unfinished(self.plan.bound, Instant::now()));
+        broken.nodes.extend(self.flapping.iter().map(|flapping| flapping.name.clone()));
         for active in &self.active {
             active.fault.add_to(&mut broken);
         }

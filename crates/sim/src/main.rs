@@ -7,11 +7,12 @@
 //! | [`network`] | the connections between the hosts, with faults |
 //! | [`disk`] | the files of a node, which belong to one process at a time |
 //! | [`clock`], [`settle`] | simulated time, and how the threads of the nodes keep up with it |
-//! | [`invariants`] | what is checked on all nodes after every step |
+//! | [`invariants`], [`copies`] | what is checked on all nodes after every step |
 //! | [`round`] | a cluster under faults, determined by a seed |
 //! | [`runner`] | many seeds side by side, each in a process of its own |
 
 mod clock;
+mod copies;
 mod disk;
 mod host;
 mod invariants;

@@ -4,6 +4,8 @@
 //! the sender repeats, with longer and longer pauses, so that a connection may take a while to continue after the link is
 //! healed. A node whose process is frozen still accepts connections and data, because its operating system does.
 //!
+//! Each connection has the whole rate of its link, so a transfer delays only what follows it on the same connection.
+//!
 //! The faults are those of the soak ([`cluster_tests::network::Fault`]).
 
 mod host;
@@ -18,6 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster_tests::network::{Fault, Inbound, Rule, Traffic};
+use cluster_tests::soak::surroundings::{Link, Surroundings};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use understudy_net::transport::SocketOptions;
@@ -26,10 +29,14 @@ use understudy_testkit::random::Random;
 pub use self::host::HostNetwork;
 use self::host::Stream;
 
-/// The delays of a link, in microseconds.
+/// The least delays of a link, in microseconds.
 const DELAYS_US: [u64; 4] = [200, 300, 500, 1_000];
 /// Bytes that a sender can have under way; more have to wait.
 const BUFFER_BYTES: usize = 1 << 20;
+/// On a thin link, a sender has at most so much time to send, because the kernel adapts its buffer to the rate.
+const BUFFER_TIME: Duration = Duration::from_secs(1);
+/// On a thin link, a write arrives in pieces of this size.
+const PIECE_BYTES: usize = 8 << 10;
 /// Bytes that arrive although their acknowledgements are lost.
 const UNACKNOWLEDGED_BYTES: usize = 64 << 10;
 /// The first pause before a lost packet is repeated. It doubles each time.
@@ -67,11 +74,22 @@ enum Piece {
     End,
 }
 
+impl Piece {
+    fn size(&self) -> usize {
+        match self {
+            Self::Bytes(bytes) => bytes.len(),
+            Self::End => 0,
+        }
+    }
+}
+
 /// One direction of a connection.
 #[derive(Default)]
 struct Pipe {
     /// With the time at which each piece arrives.
     sent: VecDeque<(Duration, Piece)>,
+    /// When the last piece has left the sender.
+    busy_until: Duration,
     arrived: VecDeque<Bytes>,
     /// All bytes that were not read yet.
     held: usize,
@@ -109,6 +127,7 @@ struct State {
     now: Duration,
     random: Random,
     names: BTreeMap<IpAddr, String>,
+    surroundings: Surroundings,
     ports: BTreeMap<SocketAddr, Port>,
     connections: BTreeMap<u64, Connection>,
     events: BTreeMap<(Duration, u64), Event>,
@@ -130,11 +149,12 @@ impl fmt::Debug for Network {
 }
 
 impl Network {
-    pub fn new(seed: u64, names: BTreeMap<IpAddr, String>) -> Arc<Self> {
+    pub fn new(seed: u64, names: BTreeMap<IpAddr, String>, surroundings: Surroundings) -> Arc<Self> {
         let state = State {
             now: Duration::ZERO,
             random: Random::new(seed),
             names,
+            surroundings,
             ports: BTreeMap::new(),
             connections: BTreeMap::new(),
             events: BTreeMap::new(),
@@ -204,8 +224,8 @@ impl State {
         self.events.insert((at, self.next), event);
     }
 
-    fn delay(&mut self) -> Duration {
-        Duration::from_micros(self.random.pick(&DELAYS_US))
+    fn delay(&mut self, link: Link) -> Duration {
+        Duration::from_micros(self.random.pick(&DELAYS_US)).max(link.round_trip / 2)
     }
 
     /// `accepted` is set if the receiving host accepted the connection; its content is the kind of traffic.
@@ -230,21 +250,32 @@ impl State {
                 }
                 Rule::Discard(inbound) if matches(inbound) => return Fate::Lost,
                 Rule::Reset(inbound) if matches(inbound) => return Fate::Reset,
-                Rule::Drop { .. } | Rule::Lose { .. } | Rule::Discard(_) | Rule::Reset(_) | Rule::Narrow { .. } => {}
+                Rule::Drop { .. }
+                | Rule::DropLarge { .. }
+                | Rule::Lose { .. }
+                | Rule::Discard(_)
+                | Rule::Reset(_)
+                | Rule::Narrow { .. } => {}
             }
         }
         Fate::Arrives
     }
 
-    /// The time that a host needs to send so much.
-    fn sending_time(&self, from: IpAddr, bytes: usize) -> Duration {
+    /// The link from one host to another, with the faults that narrow it.
+    fn link(&self, from: IpAddr, to: IpAddr) -> Link {
         let name = &self.names[&from];
+        let link = self.surroundings.link(name, &self.names[&to]);
         let rates = self.rules.iter().filter_map(|rule| match rule {
             Rule::Narrow { at, kbit_per_s } => (at == name).then_some(*kbit_per_s),
-            Rule::Drop { .. } | Rule::Lose { .. } | Rule::Discard(_) | Rule::Reset(_) => None,
+            Rule::Drop { .. } | Rule::DropLarge { .. } | Rule::Lose { .. } | Rule::Discard(_) | Rule::Reset(_) => None,
         });
-        let bits = u32::try_from(bytes * 8).unwrap_or(u32::MAX);
-        rates.min().map_or(Duration::ZERO, |rate| Duration::from_millis(1) * bits / rate)
+        Link { kbit_per_s: rates.chain(link.kbit_per_s).min(), ..link }
+    }
+
+    fn drops_large_packets(&self, from: IpAddr, to: IpAddr) -> bool {
+        self.rules.iter().any(|rule| {
+            matches!(rule, Rule::DropLarge { at, from: source } if *at == self.names[&to] && *source == self.names[&from])
+        })
     }
 
     fn connect(
@@ -295,7 +326,9 @@ impl State {
         let Some(connection) = self.connections.get(&id) else { return };
         let (hosts, traffic) = (connection.hosts, connection.traffic);
         let (from, to) = (hosts[end], hosts[1 - end]);
-        let there = self.fate(from, to, (end == 0).then_some(traffic));
+        let size_max = if self.drops_large_packets(from, to) { Rule::SMALL_PACKET_BYTES } else { usize::MAX };
+        let is_too_large = connection.pipes[end].sent.front().is_some_and(|(_, piece)| piece.size() > size_max);
+        let there = if is_too_large { Fate::Lost } else { self.fate(from, to, (end == 0).then_some(traffic)) };
         let back = self.fate(to, from, (end == 1).then_some(traffic));
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let other = 1 - end;
@@ -324,7 +357,7 @@ impl State {
             return self.schedule(again, Event::Data { connection: id, end });
         }
         pipe.pause = Duration::ZERO;
-        while pipe.sent.front().is_some_and(|(at, _)| *at <= now) {
+        while pipe.sent.front().is_some_and(|(at, piece)| *at <= now && piece.size() <= size_max) {
             match pipe.sent.pop_front() {
                 Some((_, Piece::Bytes(bytes))) => {
                     pipe.beyond += bytes.len();
@@ -334,6 +367,7 @@ impl State {
             }
         }
         wake(&mut pipe.reader, later);
+        wake(&mut pipe.writer, later);
         if let Some((at, _)) = pipe.sent.front() {
             let at = *at;
             self.schedule(at, Event::Data { connection: id, end });
@@ -341,10 +375,9 @@ impl State {
     }
 
     fn send(&mut self, id: u64, end: End, piece: Piece) {
-        let delay = self.delay();
         let Some(connection) = self.connections.get(&id) else { return };
-        let size = if let Piece::Bytes(bytes) = &piece { bytes.len() } else { 0 };
-        let takes = self.sending_time(connection.hosts[end], size);
+        let link = self.link(connection.hosts[end], connection.hosts[1 - end]);
+        let (size, delay) = (piece.size(), self.delay(link));
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if let Piece::Bytes(bytes) = &piece
             && end == 0
@@ -355,8 +388,8 @@ impl State {
             connection.traffic = Traffic::of_request(bytes);
         }
         let pipe = &mut connection.pipes[end];
-        let begin = pipe.sent.back().map_or(self.now, |(at, _)| (*at).max(self.now));
-        let at = (begin + takes).max(self.now + delay);
+        pipe.busy_until = pipe.busy_until.max(self.now) + link.sending_time(size);
+        let at = pipe.busy_until + delay;
         let is_first = pipe.sent.is_empty();
         pipe.sent.push_back((at, piece));
         pipe.held += size;

@@ -21,6 +21,8 @@ use crate::world::World;
 const NODES: [(u8, usize); 7] = [(1, 2), (2, 4), (3, 19), (4, 2), (5, 4), (6, 1), (7, 1)];
 /// The possible steps of time, and so the delays of the network, in milliseconds.
 const STEPS_MS: [u64; 6] = [2, 5, 10, 10, 10, 10];
+/// The step where the surroundings make the delays, so that shorter ones would show nothing more.
+const LONG_STEP: Duration = Duration::from_millis(10);
 /// See [`Scenario::some`].
 const SOME: u64 = 4;
 /// A round that takes longer than this beyond its faults hangs.
@@ -43,8 +45,9 @@ fn data_dir() -> Result<TempDir> {
 /// Plays a scenario that once violated an invariant.
 pub fn play(scene: Scene, settle: Settle) -> Result<()> {
     let (dir, options) = (data_dir()?, scene.options());
-    let step = Duration::from_millis(STEPS_MS[0]);
-    let mut world = World::new(1, step, dir.path(), &options, settle)?;
+    let surroundings = scene.surroundings();
+    let step = if surroundings.is_some() { LONG_STEP } else { Duration::from_millis(STEPS_MS[0]) };
+    let mut world = World::new(1, step, dir.path(), &options, surroundings.unwrap_or_default(), settle)?;
     let mut cluster = world.cluster()?;
     cluster.expect_listed(options.listed);
     scene.prepare(&cluster)?;
@@ -60,11 +63,16 @@ pub fn run(options: &soak::Options, seed: u64, time: Duration, settle: Settle) -
     // Not the numbers from which the faults are drawn.
     let mut random = Random::new(seed.reverse_bits());
     let nodes = random.pick(&NODES.map(|(nodes, weight)| vec![nodes; weight]).concat());
-    let step = Duration::from_millis(random.pick(&STEPS_MS));
+    let mut step = Duration::from_millis(random.pick(&STEPS_MS));
     let mut plan = Plan::new(&soak::Options { nodes: Some(nodes), ..options.clone() }, seed);
     plan.time = clock::time;
+    if seed.is_multiple_of(2) {
+        plan = plan.harsh(&mut random);
+        step = LONG_STEP;
+    }
+
     let dir = data_dir()?;
-    let mut world = World::new(seed, step, dir.path(), &plan.options, settle)?;
+    let mut world = World::new(seed, step, dir.path(), &plan.options, plan.surroundings.clone(), settle)?;
     let mut cluster = world.cluster()?;
     println!("seed {seed}: {}; steps of {step:?}; writes must resume within {} s", plan.text, plan.bound.as_secs());
     let test = async move {

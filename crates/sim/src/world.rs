@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use cluster_tests::cluster::{Cluster, ExternalNode, Options};
+use cluster_tests::soak::surroundings::Surroundings;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -23,6 +24,7 @@ use understudy_testkit::random::Random;
 
 use self::remote::{Flags, Remote, Wishes, flags};
 use crate::clock::{self, NodeClock};
+use crate::copies::Copies;
 use crate::disk::Disk;
 use crate::host::Host;
 use crate::invariants::{Invariants, Sample};
@@ -32,7 +34,7 @@ use crate::settle::Settle;
 const CLIENT_PORT: u16 = 7400;
 const ETCD_PORT: u16 = 2379;
 const PEER_PORT: u16 = 7500;
-/// How long a sync takes. Each start of a node finds another speed.
+/// How long a sync takes, unless the surroundings make it longer. Each start of a node finds another speed.
 const SYNC_TIMES_MS: [u64; 4] = [0, 0, 4, 20];
 /// Every node finds another time of day after each such interval.
 const CLOCK_JUMP_INTERVAL_MS: u128 = 5_000;
@@ -58,12 +60,23 @@ struct Node {
     /// `None` while it does not run.
     running: Option<(Host, Served)>,
     frozen_at: Option<Duration>,
+    /// Stands for SIGTERM.
+    signal: CancellationToken,
 }
 
 impl Node {
     fn new(flags: Flags, address: IpAddr) -> Self {
         let clock = Arc::new(NodeClock { base: Instant::now(), error_seconds: 0.into() });
-        Self { flags, address, disk: Arc::default(), clock, handles: Arc::default(), running: None, frozen_at: None }
+        Self {
+            flags,
+            address,
+            disk: Arc::default(),
+            clock,
+            handles: Arc::default(),
+            running: None,
+            frozen_at: None,
+            signal: CancellationToken::new(),
+        }
     }
 
     /// Whether the entry `name` is a second server on the host of a member.
@@ -81,17 +94,26 @@ pub struct World {
     /// Time passes in such steps. No message arrives earlier than in the next one.
     step: Duration,
     settle: Settle,
+    surroundings: Surroundings,
     invariants: Invariants,
+    copies: Copies,
     random: Random,
 }
 
 impl World {
     /// The nodes of `options`. Their data is in `dir`.
-    pub fn new(seed: u64, step: Duration, dir: &Path, options: &Options, settle: Settle) -> Result<Self> {
+    pub fn new(
+        seed: u64,
+        step: Duration,
+        dir: &Path,
+        options: &Options,
+        surroundings: Surroundings,
+        settle: Settle,
+    ) -> Result<Self> {
         let names = &options.names;
         let members = || names.iter().zip(1..).map(|(name, number)| (name.clone(), address(number)));
         let hosts = members().map(|(name, address)| (address, name)).chain([(address(0), CLIENTS.to_owned())]);
-        let network = Network::new(seed, hosts.collect());
+        let network = Network::new(seed, hosts.collect(), surroundings.clone());
         let initial = || members().filter(|(name, _)| !options.joining.contains(name));
         let create = initial().map(|(name, address)| format!("{name}={address}:{PEER_PORT}")).collect::<Vec<_>>();
         let join = initial().map(|(_, address)| format!("{address}:{PEER_PORT}")).collect::<Vec<_>>();
@@ -125,7 +147,9 @@ impl World {
             now: Duration::ZERO,
             step,
             settle,
+            surroundings,
             invariants: Invariants::default(),
+            copies: Copies::default(),
             random: Random::new(seed),
         })
     }
@@ -139,7 +163,12 @@ impl World {
         };
         let transport = HostNetwork { network: Arc::clone(&self.network), host: address(0) };
         let disks = self.nodes.iter().map(|(name, node)| (name.clone(), Arc::clone(&node.disk))).collect();
-        let control = Remote { network: Arc::clone(&self.network), disks, wishes: Arc::clone(&self.wishes) };
+        let control = Remote {
+            network: Arc::clone(&self.network),
+            disks,
+            wishes: Arc::clone(&self.wishes),
+            latency: self.surroundings.latency(),
+        };
         let dialer = Dialer::over(Arc::new(transport));
         let mut cluster = Cluster::external(self.nodes.iter().map(node).collect(), dialer, Some(Arc::new(control)))?;
         for (name, node) in &self.nodes {
@@ -202,6 +231,9 @@ impl World {
     }
 
     fn check_invariants(&mut self) -> Result<()> {
+        let running = self.nodes.values().filter(|node| node.running.is_some());
+        self.copies.observe(running.filter_map(|node| node.handles.get()?.upgrade()));
+
         for (name, node) in self.nodes.iter().filter(|(name, node)| node.running.is_some() && !node.is_clone(name)) {
             if let Some(handles) = node.handles.get().and_then(Weak::upgrade) {
                 self.invariants
@@ -242,9 +274,16 @@ impl World {
 
     fn grant_wishes(&mut self) -> Result<()> {
         let mut wishes = self.wishes.lock();
-        let Wishes { start, kill, freeze, thaw, has_reverted, running } = std::mem::take(&mut *wishes);
+        let Wishes { start, kill, terminate, freeze, thaw, has_reverted, durable, running } =
+            std::mem::take(&mut *wishes);
         wishes.running = running;
         drop(wishes);
+        for commit in durable {
+            self.copies.check(commit).with_context(|| format!("after {:.3?}", self.now))?;
+        }
+        for name in terminate {
+            self.nodes.get(&name).context("a node")?.signal.cancel();
+        }
         for name in kill {
             let node = self.nodes.get_mut(&name).context("a node")?;
             node.frozen_at = None;
@@ -288,16 +327,19 @@ impl World {
         self.network.set_power(node.address, true);
         let host = Host::new()?;
         let transport = HostNetwork { network: Arc::clone(&self.network), host: node.address };
+        let sync_time = Duration::from_millis(self.random.pick(&SYNC_TIMES_MS));
         let machine = Machine {
             dialer: Dialer::over(Arc::new(transport)),
-            files: node.disk.start(Duration::from_millis(self.random.pick(&SYNC_TIMES_MS))),
+            files: node.disk.start(sync_time.max(self.surroundings.flush(&node.flags["name"]))),
             clock: Arc::<NodeClock>::clone(&node.clock),
         };
         node.handles = Arc::default();
+        node.signal = CancellationToken::new();
+        let signal = node.signal.clone();
         let config = load(Sources { flags: node.flags.clone(), ..Sources::default() })?;
         let (handles, disk) = (Arc::clone(&node.handles), Arc::clone(&node.disk));
         let served = host.spawn(async move {
-            let server = Server::start(config, machine, CancellationToken::new(), Arc::default()).await?;
+            let server = Server::start(config, machine, signal, Arc::default()).await?;
             handles.get_or_init(|| Arc::downgrade(server.node()));
             // A server that ends while it opens its data waits for the WAL writer on this thread, so no time would pass in
             // which a sync could end.

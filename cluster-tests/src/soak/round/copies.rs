@@ -48,7 +48,7 @@ impl Round<'_> {
             self.one_fault().await?;
             self.settle().await?;
         }
-        self.keep_checking(SNAPSHOT_AGE_MIN).await?;
+        self.keep_checking(SNAPSHOT_AGE_MIN + 2 * self.plan.surroundings.latency()).await?;
         self.settle().await?;
 
         let delay = Duration::from_millis(self.random.pick(&DELAYS_MS));
@@ -130,7 +130,7 @@ impl Round<'_> {
         self.settle().await
     }
 
-    async fn one_fault(&mut self) -> Result<()> {
+    pub(super) async fn one_fault(&mut self) -> Result<()> {
         self.begin_fault().await?;
         self.heal_first()
     }

@@ -168,6 +168,7 @@ impl Round<'_> {
         let primary = self.scenario.cluster.client(&self.scenario.primary().await?, MEMBERS_TIMEOUT);
         let mut value = vec![0; VALUE_BYTES];
         getrandom::fill(&mut value).map_err(|error| anyhow::anyhow!("{error}"))?;
+        self.large_bytes += VALUES * VALUE_BYTES;
         let writing = async {
             primary
                 .set_settings(if (self.plan.seed / 11).is_multiple_of(2) { &LITTLE_WAL } else { &WAL_FOR_SLOTS })

@@ -6,21 +6,21 @@ use anyhow::{Context, Result, ensure};
 use tokio::time::Instant;
 use understudy_api::v1::StatusResponse;
 
-use super::{POLL, Round};
+use super::{POLL, RECENT, Round};
 use crate::cluster::WAIT_MAX;
 use crate::soak::fault::{Fault, Kind};
 use crate::view::member;
 
 /// The last order of an operator takes effect within this time.
-const ORDER_TIME: Duration = Duration::from_secs(2);
+pub(super) const ORDER_TIME: Duration = Duration::from_secs(2);
 const LOSS_TIME_MIN: Duration = Duration::from_secs(4);
-/// A write that is this recent was not already under way when the site was lost.
-const RECENT: Duration = Duration::from_secs(1);
+/// The ways to lose a site or a node.
+pub(super) const LOSSES: [Kind; 3] = [Kind::Kill, Kind::Freeze, Kind::Cut];
 
 impl Round<'_> {
     /// Does nothing in a cluster without sites. No operator may act meanwhile, because the promise is about the present state.
     pub(super) async fn lose_a_site(&mut self) -> Result<()> {
-        let mut kinds = vec![Kind::Kill, Kind::Freeze, Kind::Cut];
+        let mut kinds = LOSSES.to_vec();
         kinds.retain(|kind| self.plan.kinds.contains(kind));
         if kinds.is_empty() || self.writable_status().await?.site_losses.is_empty() {
             return Ok(());
@@ -51,7 +51,7 @@ impl Round<'_> {
         }
 
         self.report.count("site-advice");
-        self.keep_checking(ORDER_TIME).await
+        self.keep_checking(ORDER_TIME + self.plan.surroundings.latency()).await
     }
 
     async fn lose_and_heal(&mut self, kind: Kind) -> Result<()> {
@@ -78,7 +78,7 @@ impl Round<'_> {
         self.heal_first()
     }
 
-    async fn writable_status(&mut self) -> Result<StatusResponse> {
+    pub(super) async fn writable_status(&mut self) -> Result<StatusResponse> {
         let deadline = Instant::now() + WAIT_MAX;
         loop {
             let view = self.scenario.cluster.view().await;

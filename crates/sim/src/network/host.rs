@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use understudy_net::transport::SocketOptions;
 use understudy_net::{ByteStream, Listener, Transport};
 
-use super::{BUFFER_BYTES, End, Event, Network, Piece, Port, wake};
+use super::{BUFFER_BYTES, BUFFER_TIME, End, Event, Network, PIECE_BYTES, Piece, Port, wake};
 
 /// One end of a connection.
 pub(super) struct Stream {
@@ -70,12 +70,16 @@ impl AsyncWrite for Stream {
             let connection = state.connections.get_mut(&id).filter(|connection| !connection.is_reset[end]);
             let Some(connection) = connection else { return Poll::Ready(Err(ErrorKind::BrokenPipe.into())) };
             let pipe = &mut connection.pipes[end];
-            if pipe.held >= BUFFER_BYTES {
+            if pipe.held >= BUFFER_BYTES || pipe.busy_until > state.now + BUFFER_TIME {
                 pipe.writer = Some(context.waker().clone());
                 return Poll::Pending;
             }
-            state.send(id, end, Piece::Bytes(Bytes::copy_from_slice(bytes)));
-            Poll::Ready(Ok(bytes.len()))
+
+            let hosts = connection.hosts;
+            let is_thin = state.link(hosts[end], hosts[1 - end]).kbit_per_s.is_some();
+            let count = if is_thin { bytes.len().min(PIECE_BYTES) } else { bytes.len() };
+            state.send(id, end, Piece::Bytes(Bytes::copy_from_slice(&bytes[..count])));
+            Poll::Ready(Ok(count))
         })
     }
 
@@ -115,7 +119,7 @@ pub struct HostNetwork {
 
 impl Transport for HostNetwork {
     fn connect(&self, address: Uri, options: SocketOptions) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
-        let to = address.authority().and_then(|authority| authority.as_str().parse().ok());
+        let to = address.authority().and_then(|authority| authority.as_str().parse::<SocketAddr>().ok());
         let Some(to) = to else {
             return futures::future::ready(Err(io::Error::other(format!("{address} is no IP address")))).boxed();
         };
@@ -123,7 +127,7 @@ impl Transport for HostNetwork {
         let from = self.host;
         self.network.change(|state, _| {
             // There and back.
-            let at = state.now + state.delay() * 2;
+            let at = state.now + state.delay(state.link(from, to.ip())) * 2;
             state.schedule(at, Event::Connect { from, to, options, answer });
         });
         async move {

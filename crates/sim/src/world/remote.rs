@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use cluster_tests::cluster::{Control, DiskFault};
 use cluster_tests::network::Fault;
 use parking_lot::Mutex;
+use understudy_types::Position;
 
 use crate::disk::Disk;
 use crate::network::Network;
@@ -39,9 +41,12 @@ pub(super) struct Wishes {
     /// Each with its settings.
     pub start: Vec<(String, Flags)>,
     pub kill: Vec<String>,
+    pub terminate: Vec<String>,
     pub freeze: Vec<String>,
     pub thaw: Vec<String>,
     pub has_reverted: bool,
+    /// The acknowledged commits that are not checked yet.
+    pub durable: Vec<Position>,
     /// The nodes that run or are frozen, as of the last step.
     pub running: BTreeSet<String>,
 }
@@ -51,6 +56,7 @@ pub(super) struct Remote {
     pub network: Arc<Network>,
     pub disks: BTreeMap<String, Arc<Disk>>,
     pub wishes: Arc<Mutex<Wishes>>,
+    pub latency: Duration,
 }
 
 impl Remote {
@@ -74,6 +80,10 @@ impl Control for Remote {
         });
     }
 
+    fn terminate(&self, name: &str) {
+        self.wish(|wishes| wishes.terminate.push(name.to_owned()));
+    }
+
     fn freeze(&self, name: &str) {
         self.wish(|wishes| wishes.freeze.push(name.to_owned()));
     }
@@ -94,6 +104,14 @@ impl Control for Remote {
 
     fn note_revert(&self) {
         self.wish(|wishes| wishes.has_reverted = true);
+    }
+
+    fn note_durable(&self, commit: Position) {
+        self.wish(|wishes| wishes.durable.push(commit));
+    }
+
+    fn latency(&self) -> Duration {
+        self.latency
     }
 
     fn set_fault(&self, fault: &Fault, is_active: bool) {

@@ -82,3 +82,33 @@ fn a_witness_that_has_lost_raft_entries_elects_no_standby_that_lags() {
 fn nodes_wait_for_wal_disks_that_are_mounted_late() {
     play(Scene::LateWalDisks);
 }
+
+#[test]
+fn a_retry_after_a_restart_waits_for_the_standby() {
+    play(Scene::RetryAfterRestart);
+}
+
+#[test]
+fn a_switchover_reaches_a_distant_standby() {
+    play(Scene::DistantStandby);
+}
+
+#[test]
+fn writes_resume_after_an_orderly_stop_beside_a_slow_standby() {
+    play(Scene::StopBesideSlowStandby);
+}
+
+#[test]
+fn a_large_commit_crosses_thin_links() {
+    play(Scene::ThinLinks);
+}
+
+#[test]
+fn a_primary_whose_large_packets_are_lost_is_replaced() {
+    play(Scene::BlackHole { has_flapping_node: false });
+}
+
+#[test]
+fn a_node_that_comes_and_goes_postpones_no_failover() {
+    play(Scene::BlackHole { has_flapping_node: true });
+}
