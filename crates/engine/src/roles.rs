@@ -285,7 +285,8 @@ fn open_timeline(
     let record = Record::EndOfRecovery { previous: before.timeline };
     let time_us = time_after_wal(shared)?;
     appender.append(&mut bytes, &record, time_us).expect("an end-of-recovery record fits into a segment");
-    shared.wal.append(before.lsn, bytes.freeze())?;
+    let end = shared.wal.append(before.lsn, bytes.freeze())?;
+    let first_record_end = if before.timeline == TimelineId::NONE { Lsn::INVALID } else { end };
     shared.wal.flush()?;
     // Every commit that may have been acknowledged must be visible before the first read.
     shared.wait_visible(safe_lsn)?;
@@ -295,7 +296,7 @@ fn open_timeline(
     let (clock_ms, locks, catalog) =
         read_tables(shared, visible, &pending).map_err(|halt| EngineFailure::from(halt.into_store_error()))?;
     let timers = Timers::new(clock_ms, Service::begin(Arc::clone(&shared.clock)));
-    let session = Arc::new(Session::new(timeline, config.queue_bytes_max, timers));
+    let session = Arc::new(Session::new(timeline, first_record_end, config.queue_bytes_max, timers));
     let decider = Decider::new(Arc::clone(shared), Arc::clone(&session), pending, (locks, catalog), has_metadata);
     let sequencer = Sequencer::new(Arc::clone(shared), Arc::clone(&session), appender, decider, time_us);
     Ok((session, sequencer))

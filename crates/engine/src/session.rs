@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use understudy_types::{TimelineId, WatchExt};
+use understudy_types::{Lsn, TimelineId, WatchExt};
 
 use crate::expiry::leases::Timers;
 use crate::txn::locks::PreparedSummary;
@@ -17,6 +17,9 @@ use crate::write::waiters::LsnWaiters;
 #[derive(Debug)]
 pub(crate) struct Session {
     pub timeline: TimelineId,
+    /// The end of the timeline's first record; invalid if no WAL precedes it. Only the present sync list can make this record
+    /// visible, and has then flushed all inherited WAL, too.
+    pub first_record_end: Lsn,
     pub queue: CommitQueue,
     /// Commits that wait for the local flush. This list never releases them: each commit watches the WAL itself.
     pub flushed: LsnWaiters,
@@ -39,9 +42,10 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(timeline: TimelineId, queue_bytes_max: u64, timers: Timers) -> Self {
+    pub(crate) fn new(timeline: TimelineId, first_record_end: Lsn, queue_bytes_max: u64, timers: Timers) -> Self {
         Self {
             timeline,
+            first_record_end,
             queue: CommitQueue::new(queue_bytes_max),
             flushed: LsnWaiters::default(),
             remote_write: LsnWaiters::default(),

@@ -15,6 +15,10 @@
 //! A repeated request id waits at least as long as level `on`: a client may learn that a commit was made only when no
 //! failover can undo it (INV-VISIBLE). At `remote_apply` it waits for the standbys again, because that level promises
 //! it.
+//!
+//! Inherited WAL is visible if it *may* have been acknowledged, although perhaps only this disk has it. So an answer that
+//! appends nothing also waits for the first record of the timeline, as every new commit does (INV-DURABLE). That includes
+//! refusals: from "no such transaction is prepared", a client concludes that its earlier attempt has succeeded.
 
 use std::sync::Arc;
 
@@ -150,9 +154,12 @@ impl Engine {
         let waiter = awaited.waiter;
         let (waiter, already_done, succeeded, output) = match awaited.decided(&session.visible, deadline).await? {
             Decision::Rejected { error, basis } => {
+                let basis = basis.max(session.first_record_end);
                 return wait_for_basis(session, basis, waiter, deadline).await.and(Err(error));
             }
             Decision::Unwritten { output, basis } => {
+                // The renewal of a short lease is never stored, so it needs no standby.
+                let basis = if let Output::Ttl(_) = output { basis } else { basis.max(session.first_record_end) };
                 wait_for_basis(session, basis, waiter, deadline).await?;
                 let committed = Committed { position: self.shared().visible_now(), already_done: false };
                 return Ok(Executed { committed, succeeded: true, output });
@@ -177,6 +184,9 @@ impl Engine {
     ) -> Result<Committed, CommitError> {
         let position = waiter.position;
         let reached = async {
+            if already_done {
+                session.visible.wait(session.first_record_end, &waiter).await?;
+            }
             wait_for_level(&self.shared().wal, session, &waiter).await?;
             loop {
                 self.wait_for_confirmation(session, &waiter).await?;

@@ -59,6 +59,7 @@ async fn every_acknowledged_commit_survives_a_crash_once() {
             let visible = engine.visible().get().lsn;
             assert!(applied.lsn == visible || (applied == Position::default() && visible == SIZE.log_start()));
             promote(&engine);
+            make_all_safe(&engine).await;
             for (number, position) in &acknowledged {
                 let done = Committed { position: *position, already_done: true };
                 assert_eq!(commit(&engine, once(*number)).await, Ok(done), "seed {seed}, round {round}");

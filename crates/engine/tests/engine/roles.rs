@@ -207,9 +207,6 @@ async fn a_promoted_standby_knows_received_request_ids_and_versions() {
     assert_eq!(new.visible().get(), acknowledged);
     assert_eq!(value(&new, "b"), Some("old".into()));
     assert_eq!(value(&new, "c"), None);
-    for (number, key, position) in [(1, "a", applied), (2, "b", acknowledged)] {
-        assert_eq!(commit(&new, once(number, key)).await, Ok(Committed { position, already_done: true }));
-    }
     let again = start(&new, once(3, "c"));
     let absent =
         start(&new, Commit { preconditions: requires("c", Condition::Absent), ..local(vec![put("c", "new")]) });
@@ -219,6 +216,9 @@ async fn a_promoted_standby_knows_received_request_ids_and_versions() {
     assert_eq!(fresh.position.timeline, TimelineId::new(2));
     assert!(!again.is_finished() && !absent.is_finished());
     make_all_safe(&new).await;
+    for (number, key, position) in [(1, "a", applied), (2, "b", acknowledged)] {
+        assert_eq!(commit(&new, once(number, key)).await, Ok(Committed { position, already_done: true }));
+    }
     assert_eq!(again.await.unwrap(), Ok(Committed { position: pending, already_done: true }));
     assert!(matches!(absent.await.unwrap(), Err(CommitError::PreconditionFailed { .. })));
     // The old primary is not ahead, so it truncates nothing and follows the new one.

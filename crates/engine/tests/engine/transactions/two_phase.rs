@@ -157,3 +157,38 @@ async fn a_forgotten_transaction_delays_only_the_expiry_of_its_keys() {
     rig.advance_ms(20).await;
     rig.until_gone("p/999").await;
 }
+
+/// INV-DURABLE: the new primary shows what it has inherited, but does not know that a standby has it.
+#[tokio::test]
+async fn retries_after_a_failover_wait_for_the_present_sync_list() {
+    let mut rig = Rig::new();
+    let commit_prepared = Action::Finish { id: id("t"), commit: true };
+    let writes = [
+        asked(request(1), Action::Txn(steps(vec![Step::put("k", "v")]).into())),
+        asked(request(2), Action::Prepare { id: id("t"), txn: transfer().into() }),
+        asked(request(3), commit_prepared.clone()),
+    ];
+    for write in writes.clone() {
+        rig.engine.execute(write, deadline()).await.unwrap();
+    }
+    rig.hold().await;
+    rig.fail_over();
+    assert_eq!(value(&rig.engine, "w").unwrap(), "new");
+
+    let retry = |write| {
+        let engine = rig.engine.clone();
+        tokio::spawn(async move { engine.execute(write, deadline()).await })
+    };
+    let with_ids = writes.map(retry);
+    let without_id = retry(asked(None, commit_prepared));
+    while rig.engine.waiting().total < 4 {
+        assert!(!with_ids.iter().chain([&without_id]).any(tokio::task::JoinHandle::is_finished));
+        tokio::task::yield_now().await;
+    }
+
+    rig.release();
+    for retried in with_ids {
+        assert!(retried.await.unwrap().unwrap().committed.already_done);
+    }
+    assert_eq!(refusal(without_id.await.unwrap()), Refusal::UnknownGlobalId(id("t")));
+}
