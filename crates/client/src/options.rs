@@ -14,6 +14,7 @@ pub struct Options {
     /// primary, or sends a read that any node may answer to the next node. The attempt continues: the first answer
     /// counts. If the cluster has `adaptive_timeout`, the client may ask for a new primary sooner.
     pub attempt_timeout: Duration,
+    /// Must exceed the round trip to the farthest node.
     pub connect_timeout: Duration,
     /// The level of commits that do not set one. `None` means the default of the user, or else of the cluster.
     pub durability: Option<DurabilityLevel>,

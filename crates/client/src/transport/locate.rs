@@ -35,8 +35,11 @@ use crate::transport::reached::Reached;
 /// For this time after the primary confirmed its role, no call triggers a new search. It is shorter while the client looks
 /// early, or it would miss a failover that comes just after it has connected.
 const ROLE_VALID: Duration = Duration::from_millis(500);
-/// After this time without an answer, a node counts as silent, or is asked again.
+/// After this time without an answer, a node counts as silent, or is asked again. Raised to `connect_timeout`, which also has to
+/// cover one round trip.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Enough for the greatest supported distance. A generous `connect_timeout` must not delay the search for a primary.
+const STATUS_TIMEOUT_MAX: Duration = Duration::from_millis(1_500);
 
 /// The node that receives requests for the primary.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,6 +84,10 @@ pub(crate) struct Locator {
 }
 
 impl Locator {
+    fn status_timeout(&self) -> Duration {
+        self.nodes.connect_timeout().clamp(STATUS_TIMEOUT, STATUS_TIMEOUT_MAX)
+    }
+
     pub(crate) fn new(nodes: Nodes, options: &Options) -> Self {
         let no_primary_reason = Mutex::new("no node answered".to_owned());
         Self {
@@ -208,7 +215,7 @@ impl Locator {
     pub(crate) async fn fetch_status(&self, address: String) -> (String, Option<v1::StatusResponse>) {
         let answer = async {
             let mut client = self.nodes.cluster(&address).ok()?;
-            Some(timeout(STATUS_TIMEOUT, client.status(v1::StatusRequest {})).await.ok()?.ok()?.into_inner())
+            Some(timeout(self.status_timeout(), client.status(v1::StatusRequest {})).await.ok()?.ok()?.into_inner())
         };
         let answer = answer.await;
         (address, answer)

@@ -41,7 +41,8 @@ const RECORDS_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 /// A ping may wait behind a large value that was sent before it.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection ends when nothing of what was sent is acknowledged for this long.
+/// A connection ends when nothing of what was sent is acknowledged for this long. Any progress restarts the time, so size
+/// does not matter, and the kernel checks it only when it retransmits, which follows the measured round trip.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(1);
 /// The shortest time between two effective calls of [`Nodes::reconnect`]. A new connection may cost a handshake and a login.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
@@ -90,6 +91,10 @@ impl Nodes {
         let (dialer, credentials) = (security.dialer()?, Credentials::new(security, options)?);
         let connector = Arc::new(Connector { dialer, tuning, credentials });
         Ok(Self { seeds, connector, gateways: Arc::default(), inner: Mutex::default() })
+    }
+
+    pub(crate) fn connect_timeout(&self) -> Duration {
+        self.connector.tuning.connect_timeout
     }
 
     pub(crate) fn credentials(&self) -> &Credentials {

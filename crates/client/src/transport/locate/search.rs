@@ -11,7 +11,7 @@ use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_types::WatchExt;
 
-use super::{Locator, Primary, STATUS_TIMEOUT};
+use super::{Locator, Primary};
 use crate::transport::classify::{denial, describe, is_unreachable};
 use crate::transport::link::Link;
 
@@ -265,7 +265,7 @@ async fn probe(
     let began = Instant::now();
     loop {
         let asked_at = Instant::now();
-        let status = match timeout(STATUS_TIMEOUT, client.status(v1::StatusRequest {})).await {
+        let status = match timeout(locator.status_timeout(), client.status(v1::StatusRequest {})).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(NoStatus {
                 asked_at,
@@ -274,7 +274,7 @@ async fn probe(
                 denied: denial(&address, &status),
             }),
             Err(_) => {
-                let why = format!("no answer within {} ms", STATUS_TIMEOUT.as_millis());
+                let why = format!("no answer within {} ms", locator.status_timeout().as_millis());
                 Err(NoStatus { asked_at, why, unreachable: false, denied: None })
             }
         };
