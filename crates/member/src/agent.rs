@@ -47,7 +47,7 @@ use understudy_rules::failover::plan::is_fit_to_lead;
 use understudy_rules::failover::reconcile::reconcile;
 use understudy_rules::fate::Fence;
 use understudy_rules::health::assess::Assessment;
-use understudy_rules::health::observation::FetchOrder;
+use understudy_rules::health::observation::{FetchOrder, PassedOver};
 use understudy_rules::health::silence::{CHECK_MS, SilenceWatch, is_idle};
 use understudy_rules::health::slow_disk::faster_standbys;
 use understudy_rules::members::cascade::RelayChoice;
@@ -125,6 +125,8 @@ pub struct Agent {
     role: Role,
     /// `None` unless this node leads Raft.
     leader: Option<Leader>,
+    /// Outlasts the leadership, which often moves after a promotion.
+    passed_over: Option<PassedOver>,
     attempts: Attempts,
     relay: RelayChoice,
     repair: Repair,
@@ -151,6 +153,7 @@ impl Agent {
             cluster: Arc::new(node.control.state().get().state.clone()),
             leader: leadership.is_leader.then(Leader::new),
             orders: Orders { leadership, phase_since: Instant::now(), fetch: None, removed: None, fence: None },
+            passed_over: None,
             table: Table::new(),
             progress: Progress::default(),
             silence: SilenceWatch::default(),
@@ -291,7 +294,7 @@ impl Agent {
             .control
             .set_fit_to_lead(self.repair.seeded().is_none() && is_fit_to_lead(&self.cluster, &self.health));
         if let Some(leader) = &mut self.leader {
-            leader.lead(&self.node.control, &self.cluster, &self.health, &self.tasks);
+            leader.lead(&self.node.control, &self.cluster, &self.health, &self.tasks, &mut self.passed_over);
             self.orders.fetch = leader.order;
         }
         if let Some(primary) = self.role.primary() {

@@ -37,7 +37,7 @@ pub(crate) const FITNESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const QUORUM_LOSS_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Limit for a command to be committed and applied on the leader. Every call into the library has a time limit, because
-/// a task of the library that died may leave its callers waiting.
+/// a task of the library that died may leave its callers waiting. A command is small, and needs one round trip and two fsyncs.
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limit for the answer to a message, in round trips. It includes a new connection and the fsync of the other node.
@@ -46,10 +46,10 @@ pub(crate) const ANSWER_ROUND_TRIPS: u32 = 4;
 /// How often a command is retried while the leader has no lease, for at most one round trip.
 pub(crate) const LEASE_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Limit for handling a message of the library, and for the other calls into it.
+/// Limit for handling a message of the library, and for the other calls into it. These are local, so distance does not matter.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Limit for sending, receiving, installing and syncing a snapshot.
+/// Limit for sending, receiving, installing and syncing a snapshot. Its few kilobytes take one round trip, even on a thin link.
 pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause before an unreachable node is tried again. It does not grow, because a node that has restarted refuses messages until

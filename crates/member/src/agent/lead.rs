@@ -7,7 +7,7 @@ use understudy_raft::{Control, ProposeError};
 use understudy_rules::failover::election::{Blocked, last_resort};
 use understudy_rules::failover::plan::plan;
 use understudy_rules::health::assess::Assessment;
-use understudy_rules::health::observation::FetchOrder;
+use understudy_rules::health::observation::{FetchOrder, PassedOver};
 use understudy_rules::members::membership::{MembershipStep, next_step};
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::{Command, Outcome};
@@ -17,7 +17,7 @@ use super::done::Done;
 use super::tasks::{RETRY_INTERVAL, Tasks};
 
 /// The pause after a failed transfer of leadership. During a transfer Raft accepts no commands, so some time must
-/// remain for them.
+/// remain for them: three round trips at the greatest supported distance.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A step of the leader. One of each kind can be in progress.
@@ -48,8 +48,15 @@ impl Leader {
         self.has_tried_transfer |= step == LeaderStep::Transfer;
     }
 
-    /// Runs the planner and carries out its plan.
-    pub fn lead(&mut self, control: &Control, cluster: &ClusterState, nodes: &Assessment, tasks: &Tasks) {
+    /// Runs the planner and carries out its plan. Each proposed promotion replaces `passed_over`.
+    pub fn lead(
+        &mut self,
+        control: &Control,
+        cluster: &ClusterState,
+        nodes: &Assessment,
+        tasks: &Tasks,
+        passed_over: &mut Option<PassedOver>,
+    ) {
         if let Some(step) = next_step(cluster, &control.members(), nodes) {
             self.start(LeaderStep::Membership, tasks, change_members(control.clone(), step));
         }
@@ -76,6 +83,9 @@ impl Leader {
         }
         self.blocked = blocked;
         if let Some(command) = planned.command {
+            if matches!(command, Command::Promote { .. }) && !self.in_progress.contains(&LeaderStep::Proposal) {
+                *passed_over = planned.passed_over;
+            }
             self.start(LeaderStep::Proposal, tasks, propose(control.clone(), command));
         }
         if let Some(to) = planned.transfer_leadership_to.filter(|_| !self.in_progress.contains(&LeaderStep::Proposal)) {

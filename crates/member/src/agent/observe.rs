@@ -220,6 +220,8 @@ impl Agent {
             seed: self.repair.progress(),
             facts: crate::facts::own(&self.node, &self.cluster, engine, receiver),
             successors: self.node.mesh.fate.successors(),
+            is_stopping: self.node.stop_order.get().is_some(),
+            passed_over: self.passed_over.clone(),
         }
     }
 

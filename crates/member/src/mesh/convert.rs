@@ -3,7 +3,7 @@
 use tonic::Status;
 use understudy_api::internal;
 use understudy_rules::health::observation::{
-    FetchOrder, HealthReport, NodeReport, NodeRole, PeerReport, Seal, SeedProgress, StreamState, WalReport,
+    FetchOrder, HealthReport, NodeReport, NodeRole, PassedOver, PeerReport, Seal, SeedProgress, StreamState, WalReport,
 };
 use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::retention::archive::{ArchiveProgress, ArchiveReport, WalRange};
@@ -40,6 +40,12 @@ pub fn report_to_wire(report: &NodeReport) -> internal::NodeReport {
             internal::SeedProgress { source: source.map(NodeId::get), bytes_total, bytes_done, bytes_reused }
         }),
         facts: report.facts.clone().into(),
+        is_stopping: report.is_stopping,
+        passed_over: report.passed_over.clone().map(|PassedOver { timeline, node, why }| internal::PassedOver {
+            timeline: timeline.get(),
+            node_id: node.get(),
+            why,
+        }),
         successors: match report.successors.all().next() {
             Some(_) => serde_json::to_vec(&report.successors).expect("plain data").into(),
             None => Default::default(),
@@ -86,6 +92,12 @@ pub fn report_from_wire(beat: &internal::Beat, report: internal::NodeReport) -> 
             SeedProgress { source: source.map(NodeId::new), bytes_total, bytes_done, bytes_reused }
         }),
         facts: report.facts.into(),
+        is_stopping: report.is_stopping,
+        passed_over: report.passed_over.map(|internal::PassedOver { timeline, node_id, why }| PassedOver {
+            timeline: TimelineId::new(timeline),
+            node: NodeId::new(node_id),
+            why,
+        }),
         successors: serde_json::from_slice(&report.successors).unwrap_or_default(),
     })
 }

@@ -20,7 +20,8 @@ use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
 use super::strangers::{ADDRESS_HEADER, SENDER_HEADER};
 use super::{MeshEvent, MeshHandles, REMOVED, REMOVED_HEADER, Removed, SUCCESSOR_HEADER};
 
-/// A stream is closed if its first beat, which identifies the peer, does not arrive within this time.
+/// A stream is closed if its first beat, which identifies the peer, does not arrive within this time. The beat is small and
+/// follows the request at once, so distance does not matter.
 const FIRST_BEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the current identity of this node.

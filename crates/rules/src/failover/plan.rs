@@ -15,6 +15,7 @@
 //! | no election, the primary is healthy, every member supports a newer cluster version | RaiseVersion |
 //! | no election, the primary is healthy | nothing, or transfer Raft leadership |
 //! | an election, but a reachable node has not sealed yet | nothing for [`GRACE_MS`] |
+//! | an election, but the requested node responds and has not sealed yet | nothing for `primary_timeout` |
 //! | the first election, but a member has not sealed yet | nothing for [`FIRST_GRACE_MS`] |
 //! | an election, the reports qualify, the winner has all WAL up to S | Promote |
 //! | an election, the reports qualify, the winner is behind S | a fetch order |
@@ -30,17 +31,21 @@ use understudy_types::{Feature, NodeId, TimelineId};
 pub use self::leadership::is_fit_to_lead;
 pub use self::suspect::{OPEN_MS_MAX, Suspicion, suspect};
 use crate::failover::election::{Blocked, Decision, decide, decide_without_unreachable, is_sealed, primary_end};
+use crate::failover::exchange_ms_max;
+use crate::failover::outcome::passed_over;
 use crate::health::assess::Assessment;
-use crate::health::observation::FetchOrder;
+use crate::health::observation::{FetchOrder, PassedOver};
 use crate::state::command::Command;
 use crate::state::{ClusterState, Member, majority};
 
 /// How long an election waits for reachable nodes that have not sealed yet, in milliseconds since the leader saw the
 /// election. If all nodes have sealed, the best candidate is available and the new sync list is as long as possible,
-/// but one slow disk must not delay the others.
+/// but one slow disk must not delay the others. Distance does not matter: the election waits longer for every seal that it
+/// needs, and a late standby joins the sync list afterwards.
 pub const GRACE_MS: u64 = 200;
 /// How long the first election of a cluster waits for all members. They have just answered each other, but send no reports until
 /// they have created their data. Without them the first commits would be on one disk only, and no failover would be possible.
+/// Raised to [`exchange_ms_max`].
 pub const FIRST_GRACE_MS: u64 = 3_000;
 
 /// The next step of the Raft leader. It does nothing if all fields are empty.
@@ -48,6 +53,8 @@ pub const FIRST_GRACE_MS: u64 = 3_000;
 pub struct Plan {
     /// The command to propose to Raft.
     pub command: Option<Command>,
+    /// Set if the command promotes another node than the requested one.
+    pub passed_over: Option<PassedOver>,
     /// The fetch order to send with every beat, until the plan changes.
     pub fetch_order: Option<FetchOrder>,
     /// Why the current election cannot continue.
@@ -126,12 +133,16 @@ fn overtake_stray_seal(state: &ClusterState, nodes: &Assessment) -> Option<Comma
 
 /// Whether the election still waits for a seal that it could do without.
 fn awaits_seal(state: &ClusterState, nodes: &Assessment) -> bool {
-    let members = state.members.keys().map(|node| nodes.of(*node));
-    let mut unsealed = members.filter(|health| !health.is_some_and(|health| is_sealed(state, &health.report)));
-    match state.primary() {
-        None => nodes.phase_ms < FIRST_GRACE_MS && unsealed.next().is_some(),
-        Some(_) => nodes.phase_ms < GRACE_MS && unsealed.flatten().any(|health| health.is_responsive),
-    }
+    let timeout_ms = state.settings.primary_timeout_ms;
+    let preferred = state.election.as_ref().and_then(|election| election.preferred);
+    let patience_ms = |node: NodeId| match nodes.of(node) {
+        Some(health) if is_sealed(state, &health.report) => 0,
+        _ if state.primary().is_none() => FIRST_GRACE_MS.max(exchange_ms_max(timeout_ms)),
+        Some(health) if health.is_responsive && preferred == Some(node) => GRACE_MS.max(timeout_ms),
+        Some(health) if health.is_responsive => GRACE_MS,
+        Some(_) | None => 0,
+    };
+    state.members.keys().any(|node| nodes.phase_ms < patience_ms(*node))
 }
 
 fn election(state: &ClusterState, nodes: &Assessment, unix_time_ms: i64) -> Plan {
@@ -154,7 +165,11 @@ fn election(state: &ClusterState, nodes: &Assessment, unix_time_ms: i64) -> Plan
                 time_ms: unix_time_ms,
                 is_lossy: promotion.is_lossy,
             };
-            Plan { command: Some(command), ..Plan::default() }
+            Plan {
+                command: Some(command),
+                passed_over: passed_over(state, nodes, &promotion.ranking),
+                ..Plan::default()
+            }
         }
         Ok(Decision::Fetch { order, .. }) => Plan { fetch_order: Some(order), ..Plan::default() },
         Err(blocked) => Plan { blocked: Some(blocked), ..Plan::default() },

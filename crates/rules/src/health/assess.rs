@@ -16,12 +16,14 @@ use understudy_types::NodeId;
 
 pub use self::handicap::{Effects, Handicap};
 use crate::failover::election::Reports;
+use crate::failover::exchange_ms_max;
 use crate::health::observation::{Inbound, NodeReport, Observations, Observed, StreamState};
 use crate::health::silence::timeout_ms_min;
 use crate::health::tenure::connect_ms;
 use crate::state::{ClusterState, majority};
 
 /// How long a node that has started or returned may need until all others are connected to it, in milliseconds.
+/// Raised to [`exchange_ms_max`].
 const SETTLING_MS: u64 = 2_000;
 
 /// Whether a node runs, as far as the observing node can tell.
@@ -139,7 +141,9 @@ fn own_health(state: &ClusterState, node: NodeId, seen: &Observed, is_me: bool, 
         () if is_me => Liveness::Up,
         () if seen.refused => Liveness::Ended,
         () if age_ms > timeout_ms => Liveness::Silent,
-        () if now_ms.saturating_sub(seen.heard_since_ms) < SETTLING_MS => Liveness::Settling,
+        () if now_ms.saturating_sub(seen.heard_since_ms) < SETTLING_MS.max(exchange_ms_max(timeout_ms)) => {
+            Liveness::Settling
+        }
         () => Liveness::Up,
     };
     // An election must not wait for the primary whose silence has caused it.

@@ -90,6 +90,10 @@ pub struct NodeReport {
     /// Encoded values that the node reports for display. No rule reads them.
     pub facts: Vec<u8>,
     pub successors: Successors,
+    /// The server has begun to stop. It still seals and serves its WAL, but is no candidate.
+    pub is_stopping: bool,
+    /// From the last promotion that this node has proposed as the Raft leader.
+    pub passed_over: Option<PassedOver>,
 }
 
 impl NodeReport {
@@ -104,6 +108,8 @@ impl NodeReport {
             || old.role != self.role
             || old.timeline != self.timeline
             || old.seal != self.seal
+            || old.is_stopping != self.is_stopping
+            || old.passed_over != self.passed_over
             || old.health.damaged != self.health.damaged
             || old.peers.primary_refused != self.peers.primary_refused
             || old.peers.lost != self.peers.lost
@@ -258,6 +264,15 @@ pub struct Seal {
     /// All WAL written before the seal is flushed and the walreceiver is stopped, so [`WalReport::end`] is final. An incomplete
     /// seal does not count in an election.
     pub complete: bool,
+}
+
+/// Why an election did not choose the node that was asked for. Only displayed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PassedOver {
+    /// The timeline of the election.
+    pub timeline: TimelineId,
+    pub node: NodeId,
+    pub why: String,
 }
 
 /// The Raft leader's order to the winner of an election to fetch missing WAL.

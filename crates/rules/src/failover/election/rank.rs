@@ -39,6 +39,8 @@ pub enum NotWinner {
     Delayed,
     /// It does not run.
     NotHeard,
+    /// Other nodes may fetch its WAL. As the primary, it could end alone on the sync list, and block the next election.
+    Stopping,
     NotSealed,
     /// It cannot seal, or its WAL does not count.
     Handicapped {
@@ -216,6 +218,9 @@ fn candidate<'a>(
     let Some(&report) = reports.get(&node) else {
         return Err(NotWinner::NotHeard);
     };
+    if report.is_stopping {
+        return Err(NotWinner::Stopping);
+    }
     let Some(position) = qualified.positions.get(&node).copied() else {
         let handicap = nodes.of(node).and_then(|health| health.gravest(|effects| effects.no_seal || effects.no_wal));
         let handicapped = |handicap: Handicap| NotWinner::Handicapped { handicap, why: handicap.describe(report) };
@@ -272,6 +277,7 @@ impl fmt::Display for NotWinner {
             Self::Delayed => f.write_str("a delayed standby, which is promoted only by name"),
             Self::FailoverOff => f.write_str("automatic failover is off"),
             Self::NotHeard => f.write_str("takes no part"),
+            Self::Stopping => f.write_str("it is stopping"),
             Self::NotSealed => f.write_str("has not sealed"),
             Self::Handicapped { why, .. } => f.write_str(why),
             Self::Diverged { applied, position } => {

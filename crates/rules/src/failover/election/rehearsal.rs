@@ -95,6 +95,15 @@ pub fn successor(
     }
 }
 
+/// Fails if an election for `next` would keep the primary, which [`successor`] does not count as a candidate.
+pub fn check_beats_primary(state: &ClusterState, next: NodeId, nodes: &Assessment) -> Result<(), NoSuccessor> {
+    let decision = rehearse(state, &nodes.reports(), Some(next), false, None, nodes).map_err(NoSuccessor::Blocked)?;
+    match decision.into_ranking().rejected.into_iter().find(|(node, _)| *node == next) {
+        Some((_, why)) => Err(NoSuccessor::Rejected { name: state.name_of(next), why }),
+        None => Ok(()),
+    }
+}
+
 /// What an operator can do if an election lacks only data. It names a forced failover only if that would be accepted.
 pub fn last_resort(state: &ClusterState, nodes: &Assessment) -> String {
     let newest = state.primary().map(|primary| format!("{}, or else on ", state.name_of(primary.node)));
@@ -135,7 +144,18 @@ pub fn after_failure(state: &ClusterState, nodes: &Assessment) -> Result<Ranking
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::failover::election::fixture::Scenario;
+    use crate::failover::election::fixture::{Scenario, id};
+
+    #[test]
+    fn a_standby_with_a_handicap_beats_only_a_primary_that_stops() {
+        let beats = |cluster: &Scenario| check_beats_primary(&cluster.state, id(2), &cluster.assessment()).is_ok();
+        let cluster = Scenario::new(2).sealed(1, 500).sealed(2, 500);
+        assert!(beats(&cluster));
+
+        let cluster = cluster.report(2, |n2| n2.health.unreadable = Some("a block".to_owned()));
+        assert!(!beats(&cluster));
+        assert!(beats(&cluster.report(1, |n1| n1.is_stopping = true)));
+    }
 
     #[test]
     fn a_forced_failover_is_named_only_if_a_node_would_win_it() {

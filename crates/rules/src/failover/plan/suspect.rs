@@ -15,9 +15,10 @@ use crate::state::{ClusterState, HistoryEntry};
 
 /// How long a promoted node may take to open its timeline before another election begins, in milliseconds. The limit is
 /// generous, because the node first rebuilds its indexes from the WAL, and it reports a failure itself.
+/// Raised to `primary_timeout`.
 pub const OPEN_MS_MAX: u64 = 8_000;
-/// The limit for a node that has begun its timeline and still applies WAL. This may take long after a restart of all nodes, and
-/// another node would begin anew.
+/// The limit for a node that has begun its timeline and reads the rest of its WAL. While it still applies WAL, only a
+/// stalled applier counts: that may take long after a restart of all nodes, and another node would begin anew.
 const REDO_MS_MAX: u64 = 60_000;
 
 /// The reason for an election. Its text is stored in the timeline history.
@@ -143,7 +144,10 @@ fn by_own_report(state: &ClusterState, nodes: &Assessment, primary: &HistoryEntr
     if has_begun && state.members.get(&primary.node).is_some_and(|member| member.tags.apply_delay_ms > 0) {
         return None;
     }
-    let limit_ms = if has_begun { REDO_MS_MAX } else { OPEN_MS_MAX };
+    if has_begun && report.wal.apply_lsn < primary.safe_lsn && !health.has(Handicap::ApplierStalled) {
+        return None;
+    }
+    let limit_ms = state.settings.primary_timeout_ms.max(if has_begun { REDO_MS_MAX } else { OPEN_MS_MAX });
     // A leader that has just started only knows how long it has waited itself.
     (nodes.phase_ms >= limit_ms).then(|| Suspicion::NotOpen { primary: name(), timeline, waited_ms: limit_ms })
 }

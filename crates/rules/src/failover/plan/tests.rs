@@ -79,6 +79,7 @@ impl World {
 }
 
 mod disks;
+mod requested;
 mod standbys;
 
 #[test]
@@ -285,6 +286,9 @@ fn a_promoted_node_that_fails_or_takes_too_long_to_open_is_replaced() {
     let applying = |waited_ms| opening(waited_ms).report(1, |n1| n1.wal.end.timeline = TimelineId::FIRST);
     assert_eq!(applying(OPEN_MS_MAX).suspicion(), None, "it still applies WAL");
     assert_eq!(applying(60_000).suspicion().as_deref(), Some("n1 has not opened timeline 1 within 60000 ms"));
+    let behind = applying(NOW_MS).report(1, |n1| n1.wal.apply_lsn = Lsn::new(BEGIN - 1));
+    assert_eq!(behind.suspicion(), None, "the amount of WAL does not matter");
+    assert!(behind.report(1, |n1| n1.health.apply_stuck_ms = 60_000).suspicion().is_some());
     let mut delayed = applying(NOW_MS);
     delayed.state.members.get_mut(&id(1)).expect("a member").tags.apply_delay_ms = 1;
     assert_eq!(delayed.suspicion(), None, "a delayed standby takes as long as it needs");
