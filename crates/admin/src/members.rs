@@ -152,7 +152,7 @@ async fn remove(
             Outcome::Applied { .. } => view.primary().is_some_and(|(primary, ..)| primary == leaves),
         };
         if is_only_objection && !has_failed_over {
-            fail_over(node, permit, Some(view.cluster.timeline()), None, false).await?;
+            fail_over(node, permit, Some(view.cluster.timeline()), None, false).await?.check()?;
             (until, has_failed_over) = (Instant::now() + RETRY_TIMEOUT, true);
             continue;
         }

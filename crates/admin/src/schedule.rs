@@ -127,7 +127,7 @@ async fn carry_out(node: &Arc<NodeHandles>, scheduled: ScheduledSwitchover) {
         }
         Err(_) => Err(RpcError::refused(ASKED, "the next primary is not a member any more")),
     };
-    if let Err(error) = outcome {
+    if let Err(error) = outcome.and_then(|done| done.elected.check()) {
         let event = format!("{what} has failed: {}", error.message);
         tracing::error!("{event}");
         // Only for the log of decisions. What was scheduled meanwhile stays.

@@ -9,13 +9,14 @@
 //! primary     answers the queued commits, which were not written: there is another primary now
 //! ```
 //!
-//! All that keeps the data safe belongs to the election. If the next primary fails meanwhile, the old one wins.
+//! All that keeps the data safe belongs to the election. If the next primary fails meanwhile, the old one wins, unless it stops.
 //!
 //! **Failover:** an election without the help of the primary. Any node can propose it. If the nodes that are left may lack
 //! acknowledged commits, it needs the consent of an operator, which the timeline history then shows.
 
 mod failover;
 mod majority;
+mod outcome;
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -24,11 +25,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::{convert, v1};
+use understudy_engine::Engine;
 use understudy_member::node::NodeHandles;
 use understudy_member::view::{NodeSeen, NodeView};
 use understudy_raft::ProposeError;
 use understudy_rules::access::{Caller, Need};
-use understudy_rules::failover::election::{NoSuccessor, Ranking, successor};
+use understudy_rules::failover::election::{NoSuccessor, Ranking, check_beats_primary, successor};
+use understudy_rules::failover::exchange_ms_max;
 use understudy_rules::health::assess::Liveness;
 use understudy_rules::health::observation::StreamState;
 use understudy_rules::state::command::{Command, Outcome};
@@ -36,20 +39,21 @@ use understudy_types::{Lsn, NodeId, NodeName, TimelineId, WatchExt};
 
 pub(crate) use self::failover::fail_over;
 pub(crate) use self::majority::{LOST_FOR_GOOD, missing_majority, require_majority};
+use self::outcome::{Elected, Goal, audit, wait_for_primary};
 use crate::permit::{Door, Permit};
 use crate::{Admin, optional_name};
 
 const ASKED: &str = "a switchover";
-/// How far the next primary may be behind when commits are paused, in bytes.
+/// Commits are paused when the next primary is at most this many bytes behind, or at most one [exchange](exchange_max).
 const LAG_MAX: u64 = 1 << 20;
-/// How long the primary waits for that, while commits go on.
+/// How long the primary waits for that, while commits go on. A standby that needs longer is only refused, and the caller should
+/// learn that before its deadline.
 const CATCH_UP_MAX: Duration = Duration::from_secs(10);
-/// How long commits are paused before the election begins.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-const ELECTION_MAX: Duration = Duration::from_secs(30);
+/// How long the election is proposed again. Raft leadership may just be moving, which takes three exchanges at most.
+const PROPOSE_EXCHANGES: u32 = 3;
+/// How long a primary that stops may take to hand over: the last commits, the proposal, the seals, the promotion and the opening.
+const HAND_OVER_EXCHANGES: u32 = 5;
 const POLL: Duration = Duration::from_millis(1);
-/// How long a primary that stops may take to hand over. If other nodes are being stopped, too, it fails sooner.
-const HAND_OVER_MAX: Duration = Duration::from_secs(5);
 
 impl Admin {
     pub async fn switchover(
@@ -64,8 +68,9 @@ impl Admin {
         let view = self.node.view.get();
         Ok(v1::SwitchoverResponse {
             from: view.cluster.name_of(done.from),
-            to: view.cluster.name_of(done.to),
-            timeline: done.timeline.get(),
+            to: view.cluster.name_of(done.elected.to),
+            timeline: done.elected.timeline.get(),
+            missed_reason: done.elected.missed.unwrap_or_default(),
             paused: Some(convert::duration_message(done.paused)),
         })
     }
@@ -88,20 +93,25 @@ pub async fn hand_over(node: &Arc<NodeHandles>) {
     }
     let why = format!("primary {} is being stopped", view.cluster.name_of(view.me));
     let permit = Door::of(node).server(ASKED);
-    match timeout(HAND_OVER_MAX, switch_over(Arc::clone(node), permit, None, None, why)).await {
-        Ok(Ok(_)) => {}
-        Ok(Err(refused)) => tracing::info!(why = %refused, "stopping without a successor"),
-        Err(_) => tracing::warn!("stopping without a successor, because the switchover takes too long"),
+    let handing_over = async { switch_over(Arc::clone(node), permit, None, None, why).await?.elected.check() };
+    let mut views = node.view.subscribe();
+    let is_alone = async { views.wait_for(|view| missing_majority(view).is_some()).await.is_ok() };
+    tokio::select! {
+        biased;
+        outcome = timeout(exchange_max(&view) * HAND_OVER_EXCHANGES, handing_over) => match outcome {
+            Ok(Ok(())) => {}
+            Ok(Err(refused)) => tracing::info!(why = %refused, "stopping without a successor"),
+            Err(_) => tracing::warn!("stopping without a successor, because the switchover takes too long"),
+        },
+        true = is_alone => tracing::info!("stopping without a successor, because too few voters run"),
     }
 }
 
 /// The result of a switchover.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SwitchedOver {
     pub from: NodeId,
-    /// The same node if the next primary failed meanwhile.
-    pub to: NodeId,
-    pub timeline: TimelineId,
+    pub elected: Elected,
     /// How long no commit was accepted.
     pub paused: Duration,
 }
@@ -121,7 +131,8 @@ pub(crate) async fn switch_over(
             Ok(_one_at_a_time) => run(&node, &permit, from, to, why).await,
             Err(_) => Err(RpcError::refused(ASKED, "another one is in progress")),
         };
-        permit.audited(details, outcome)
+        audit(&permit, &details, outcome.as_ref().map(|done| &done.elected));
+        outcome
     });
     task.await.map_err(|error| RpcError::internal(format!("the switchover was interrupted: {error}")))?
 }
@@ -164,42 +175,72 @@ async fn run(
     // A node that has just failed would interrupt writes for as long as an ordinary failover, so it must report again.
     let last = view.nodes.get(&to).map(|seen| Arc::clone(&seen.report));
     let is_heard = |seen: &NodeSeen| last.as_ref().is_none_or(|last| !Arc::ptr_eq(last, &seen.report));
-    let end_at_request = engine.wal().end().lsn;
-    let obstacle = || {
+    let obstacle = |recent_end: Lsn| {
         let view = node.view.get();
         match acked() {
             _ if !view.nodes.get(&to).is_some_and(is_heard) => Some(format!("{name} does not answer")),
             None => Some(format!("{name} does not stream")),
-            // Under load, the position in a beat always seems far behind.
-            Some(acked) if lag() > LAG_MAX && (view.relayed_report(to).is_none() || acked < end_at_request) => {
-                Some(format!("{name} is {} bytes behind", lag()))
-            }
+            // Under load, a distant or cascading standby is always many bytes behind.
+            Some(acked) if lag() > LAG_MAX && acked < recent_end => Some(format!("{name} is {} bytes behind", lag())),
             Some(_) if !view.leadership.leader.is_some_and(|leader| view.health.runs(leader)) => {
                 Some("the nodes have no raft leader now".to_owned())
             }
-            Some(_) => None,
+            Some(_) => check_beats_primary(&view.cluster, to, &view.health).err().map(|why| why.to_string()),
         }
     };
-    let has_ended = || node.view.get().health.of(to).is_none_or(|health| health.liveness == Liveness::Ended);
-    let is_replaced = || node.view.get().cluster.timeline() != from;
-    wait_until(CATCH_UP_MAX, || obstacle().is_none() || has_ended() || is_replaced()).await;
-    check_timeline(&node.view.get(), ASKED, Some(from))?;
-    if let Some(obstacle) = obstacle() {
-        return Err(RpcError::refused(ASKED, &obstacle));
-    }
+    wait_for_successor(node, &engine, from, to, obstacle).await?;
+
     permit.check_now()?;
     let paused_at = Instant::now();
     let Some(pause) = engine.pause_commits() else { return Err(node.view.get().refusal(ASKED)) };
-    if !wait_until(PAUSE_MAX, || pause.is_drained() && lag() == 0).await {
+    if !wait_until(exchange_max(&view), || pause.is_drained() && lag() == 0).await {
         let why = format!("{name} does not confirm the last commits, or others wait for standbys");
         return Err(RpcError::refused(ASKED, &why));
     }
     begin_election(node, permit, from, to, why).await?;
-    let (to, timeline) = wait_for_primary(node, from).await?;
+    let goal = Goal { from, preferred: to, is_named: requested.is_some(), replaced: Some(view.me) };
+    let elected = wait_for_primary(node, goal).await?;
     drop(pause);
-    let done = SwitchedOver { from: view.me, to, timeline, paused: paused_at.elapsed() };
-    tracing::info!(%timeline, to = %view.cluster.name_of(to), paused_ms = done.paused.as_millis(), "switched over");
-    Ok(done)
+
+    let paused = paused_at.elapsed();
+    if let Elected { to, timeline, missed: None } = elected {
+        tracing::info!(%timeline, to = %view.cluster.name_of(to), paused_ms = paused.as_millis(), "switched over");
+    }
+    Ok(SwitchedOver { from: view.me, elected, paused })
+}
+
+/// Waits while there is an obstacle that may pass. `obstacle` gets the end that the WAL had at most one exchange ago.
+async fn wait_for_successor(
+    node: &NodeHandles,
+    engine: &Engine,
+    from: TimelineId,
+    to: NodeId,
+    obstacle: impl Fn(Lsn) -> Option<String>,
+) -> Result<(), RpcError> {
+    let began = Instant::now();
+    let mut noted_at = began;
+    let mut recent_end = engine.wal().end().lsn;
+    loop {
+        let view = node.view.get();
+        check_timeline(&view, ASKED, Some(from))?;
+        let Some(why) = obstacle(recent_end) else { return Ok(()) };
+        let is_leaving =
+            view.health.of(to).is_none_or(|health| health.liveness == Liveness::Ended || health.report.is_stopping);
+        if is_leaving || began.elapsed() >= CATCH_UP_MAX {
+            return Err(RpcError::refused(ASKED, &why));
+        }
+
+        if noted_at.elapsed() >= exchange_max(&view) {
+            noted_at = Instant::now();
+            recent_end = engine.wal().end().lsn;
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// See [`exchange_ms_max`].
+fn exchange_max(view: &NodeView) -> Duration {
+    Duration::from_millis(exchange_ms_max(view.cluster.settings.primary_timeout_ms))
 }
 
 /// Refuses a request that was meant for the primary of another timeline.
@@ -250,7 +291,8 @@ async fn begin_election(
     to: NodeId,
     why: String,
 ) -> Result<(), RpcError> {
-    let until = Instant::now() + PAUSE_MAX;
+    let until = Instant::now() + exchange_max(&node.view.get()) * PROPOSE_EXCHANGES;
+    let mut unknown = None;
     loop {
         let state = node.control.state().get().state.clone();
         if state.newest_timeline() > from {
@@ -263,29 +305,15 @@ async fn begin_election(
             Ok(Outcome::Applied { .. }) => return Ok(()),
             Ok(Outcome::Rejected { reason }) => RpcError::refused(ASKED, &reason.to_string()),
             Err(error @ ProposeError::Unknown { .. }) => {
-                RpcError::internal(format!("the switchover to the next primary may still begin: {error}"))
+                let why = format!("the switchover to the next primary may still begin: {error}");
+                unknown.insert(RpcError::internal(why)).clone()
             }
             Err(error) => RpcError::refused(ASKED, &error.to_string()),
         };
         if Instant::now() >= until {
-            return Err(refused);
+            // A later refusal does not take back an earlier proposal.
+            return Err(unknown.unwrap_or(refused));
         }
         sleep(POLL).await;
     }
-}
-
-/// Waits until a node has opened a timeline after `from`.
-async fn wait_for_primary(node: &NodeHandles, from: TimelineId) -> Result<(NodeId, TimelineId), RpcError> {
-    let mut views = node.view.subscribe();
-    let opened = |view: &Arc<NodeView>| view.open_primary().filter(|_| view.cluster.timeline() > from);
-    match timeout(ELECTION_MAX, views.wait_for(|view| opened(view).is_some())).await {
-        Ok(Ok(_)) => {}
-        Ok(Err(_)) | Err(_) => {
-            let why = node.view.get().no_primary_reason();
-            return Err(RpcError::internal(format!("the election has begun, but has not ended yet: {why}")));
-        }
-    }
-    let view = node.view.get();
-    let to = opened(&view).ok_or_else(|| RpcError::internal("the next primary has failed already"))?;
-    Ok((to, view.cluster.timeline()))
 }

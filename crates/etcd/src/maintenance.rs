@@ -124,10 +124,7 @@ impl Maintenance for MaintenanceService {
             let request = v1::SwitchoverRequest { to: to.clone(), from_timeline: timeline.get() };
             let done = self.admin.switchover(&call.caller, request).await.map_err(translate)?;
             if done.to != to {
-                return Err(Status::aborted(format!(
-                    "{to} has failed during the switchover; the primary is {}",
-                    done.to
-                )));
+                return Err(Status::aborted(format!("the primary is {}; {}", done.to, done.missed_reason)));
             }
         }
         Ok(Response::new(pb::MoveLeaderResponse { header: Some(self.backend.header()) }))

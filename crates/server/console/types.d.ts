@@ -293,7 +293,7 @@ interface Calls {
   changes: { commits: CommitSummary[] };
   keys: { folders: string[]; keys: Key[]; next: string };
   values: { values: (Value | null)[] };
-  switchover: { from: string; to: string; timeline: number; paused_ms: number | null };
+  switchover: { from: string; to: string; timeline: number; paused_ms: number | null; missed_reason?: string };
   set: { changes: { name: string; before: string; after: string }[]; warning: string };
   backup: object;
 }

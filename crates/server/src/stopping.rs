@@ -28,8 +28,9 @@ use crate::exit;
 use crate::grpc::{ClientPorts, Health};
 use crate::hooks::Hooks;
 
-/// How long the transfer of Raft leadership may take. Without it, the others elect a leader a few seconds later.
-const TRANSFER_MAX: Duration = Duration::from_secs(2);
+/// How long the transfer of Raft leadership may take, in round trips. Without it, the others elect a leader a few seconds later.
+const TRANSFER_ROUND_TRIPS: u32 = 4;
+/// The answer only has to reach the socket, so distance does not matter.
 const ANSWER_TIME: Duration = Duration::from_millis(50);
 /// How long the open requests of the etcd port may keep the node running.
 const DRAIN_MAX: Duration = Duration::from_secs(2);
@@ -97,7 +98,8 @@ async fn prepare(
     if let Some(hooks) = hooks {
         hooks.end().await;
     }
-    if timeout(TRANSFER_MAX, node.control.give_up_leadership()).await.is_err() {
+    let transfer_max = node.machine.dialer.round_trip_max() * TRANSFER_ROUND_TRIPS;
+    if timeout(transfer_max, node.control.give_up_leadership()).await.is_err() {
         tracing::warn!("stopping without transferring raft leadership, because it takes too long");
     }
 

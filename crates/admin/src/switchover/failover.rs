@@ -10,11 +10,12 @@ use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::failover::election::{NoSuccessor, last_resort};
 use understudy_rules::state::command::{Command, Outcome};
-use understudy_types::{NodeId, NodeName, TimelineId, WatchExt};
+use understudy_types::{NodeName, TimelineId, WatchExt};
 
+use super::outcome::{Elected, Goal, audit, election_max, wait_for_primary};
 use super::{
-    ELECTION_MAX, LOST_FOR_GOOD, check_other_member, check_timeline, missing_majority, next_primary, optional_timeline,
-    requested_text, wait_for_primary,
+    LOST_FOR_GOOD, check_other_member, check_timeline, missing_majority, next_primary, optional_timeline,
+    requested_text,
 };
 use crate::permit::Permit;
 use crate::{Admin, optional_name};
@@ -32,27 +33,27 @@ impl Admin {
         let permit = self.door.admit(caller, FAILOVER, Need::Admin)?;
         let (from, to) = (optional_timeline(request.from_timeline), optional_name(&request.to)?);
         let details = format!("{}, allow_data_loss {}", requested_text(to.as_ref()), request.allow_data_loss);
-        let done = permit.audited(details, fail_over(&self.node, &permit, from, to, request.allow_data_loss).await)?;
-        Ok(v1::FailoverResponse { to: self.node.view.get().cluster.name_of(done.to), timeline: done.timeline.get() })
-    }
-}
+        let outcome = fail_over(&self.node, &permit, from, to, request.allow_data_loss).await;
+        audit(&permit, &details, outcome.as_ref());
 
-/// The result of a failover.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FailedOver {
-    pub to: NodeId,
-    pub timeline: TimelineId,
+        let Elected { to, timeline, missed } = outcome?;
+        Ok(v1::FailoverResponse {
+            to: self.node.view.get().cluster.name_of(to),
+            timeline: timeline.get(),
+            missed_reason: missed.unwrap_or_default(),
+        })
+    }
 }
 
 /// Promotes `to`, or else the best node, without the help of the present primary. With `from`, it is refused on any other
 /// timeline.
-pub async fn fail_over(
+pub(crate) async fn fail_over(
     node: &NodeHandles,
     permit: &Permit,
     from: Option<TimelineId>,
     to: Option<NodeName>,
     accepts_loss: bool,
-) -> Result<FailedOver, RpcError> {
+) -> Result<Elected, RpcError> {
     let view = node.view.get();
     check_timeline(&view, FAILOVER, from)?;
     if let Some(why) = view.not_open().filter(|_| view.is_member && view.data_fault().is_none()) {
@@ -64,9 +65,8 @@ pub async fn fail_over(
     }
     let requested = to.map(|name| view.member_named(&name)).transpose()?;
     check_other_member(&view, FAILOVER)?;
-    if let Some(primary) =
-        view.open_primary().filter(|primary| requested == Some(*primary) && view.health.runs(*primary))
-    {
+    let replaced = view.open_primary().filter(|primary| view.health.runs(*primary));
+    if let Some(primary) = replaced.filter(|primary| requested == Some(*primary)) {
         let name = view.cluster.name_of(primary);
         return Err(RpcError::invalid_argument(format!("{name} is the primary already; choose another node")));
     }
@@ -75,10 +75,10 @@ pub async fn fail_over(
         return Err(RpcError::not_ready(FAILOVER, &format!("{why}; {LOST_FOR_GOOD}")));
     }
     let from = view.cluster.timeline();
-    let (preferred, loss_accepted) = match next_primary(&view, requested, false) {
-        Ok(next) => (Some(next.winner), false),
+    let (next, loss_accepted) = match next_primary(&view, requested, false) {
+        Ok(next) => (next.winner, false),
         Err(NoSuccessor::Blocked(blocked)) if blocked.safe_override => match next_primary(&view, requested, true) {
-            Ok(next) if accepts_loss => (Some(next.winner), true),
+            Ok(next) if accepts_loss => (next.winner, true),
             Ok(_) => return Err(RpcError::refused(FAILOVER, &format!("{blocked}; {}", possible_loss(&view)))),
             Err(why) if requested.is_some() => return Err(RpcError::refused(FAILOVER, &why.to_string())),
             Err(why) => {
@@ -91,8 +91,9 @@ pub async fn fail_over(
         Err(refused) => return Err(RpcError::refused(FAILOVER, &refused.to_string())),
     };
     let why = "failover requested by an operator";
-    tracing::warn!(to = preferred.map(|node| view.cluster.name_of(node)), loss_accepted, why, "a failover begins");
-    let until = Instant::now() + ELECTION_MAX;
+    tracing::warn!(to = view.cluster.name_of(next), loss_accepted, why, "a failover begins");
+    let until = Instant::now() + election_max(&view);
+    let preferred = Some(next);
     loop {
         let state = node.control.state().get().state.clone();
         if state.timeline() > from {
@@ -115,8 +116,7 @@ pub async fn fail_over(
         }
         sleep(RETRY_INTERVAL).await;
     }
-    let (to, timeline) = wait_for_primary(node, from).await?;
-    Ok(FailedOver { to, timeline })
+    wait_for_primary(node, Goal { from, preferred: next, is_named: requested.is_some(), replaced }).await
 }
 
 /// What is known of the commits that a failover without the missing nodes loses. The CLI recognizes it by the flag in the advice.

@@ -10,7 +10,7 @@ use understudy_member::view::NodeView;
 use understudy_rules::state::majority;
 use understudy_types::WatchExt;
 
-/// A node that has just started hears the others within this time.
+/// A node that has just started hears the others within this time, or within one exchange if that is longer.
 const MAJORITY_WAIT: Duration = Duration::from_secs(2);
 
 /// What is left to do if the missing voters never come back.
@@ -36,7 +36,8 @@ pub fn missing_majority(view: &NodeView) -> Option<String> {
 
 /// Fails if this node is cut off from the majority. A change that it began could then take effect at any later time.
 pub async fn require_majority(mut views: watch::Receiver<Arc<NodeView>>, what: &str) -> Result<(), RpcError> {
-    let is_back = timeout(MAJORITY_WAIT, views.wait_for(|view| missing_majority(view).is_none())).await.is_ok();
+    let limit = MAJORITY_WAIT.max(super::exchange_max(&views.get()));
+    let is_back = timeout(limit, views.wait_for(|view| missing_majority(view).is_none())).await.is_ok();
     let missing = missing_majority(&views.get()).filter(|_| !is_back);
     missing.map_or(Ok(()), |why| Err(RpcError::not_ready(what, &why)))
 }

@@ -74,7 +74,10 @@ impl Verifier {
             if let Some(successor) = successor {
                 let to = state.members[&successor].name.clone();
                 let why = format!("switchover before the reseed of {}", state.name_of(member));
-                switch_over(Arc::clone(&self.node), permit.clone(), Some(state.timeline()), Some(to), why).await?;
+                switch_over(Arc::clone(&self.node), permit.clone(), Some(state.timeline()), Some(to), why)
+                    .await?
+                    .elected
+                    .check()?;
                 // The new primary changes the sync list, so the first proposals may be stale.
                 until = Instant::now() + RETRY_TIMEOUT;
                 continue;

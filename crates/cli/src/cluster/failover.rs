@@ -29,7 +29,7 @@ pub async fn run(client: &Client, output: Output, args: FailoverArgs) -> anyhow:
     let (done, is_loss_accepted) = match client.failover(args.to.clone(), false).await {
         Err(ClientError::Invalid { message }) if args.allow_data_loss && message.contains("--allow-data-loss") => {
             print_note(format!("warning: acknowledged commits may be lost: {}", possible_loss(&message)));
-            (client.failover(args.to, true).await?, true)
+            (client.failover(args.to.clone(), true).await?, true)
         }
         outcome => (outcome?, false),
     };
@@ -39,11 +39,14 @@ pub async fn run(client: &Client, output: Output, args: FailoverArgs) -> anyhow:
     }
 
     let text = format!("{} is the primary now, on timeline {}\n", done.to, done.timeline);
-    if !is_loss_accepted {
-        return report(output, &text, &done);
+    if is_loss_accepted {
+        let carried = CarriedOver::ask(client).await;
+        report(output, &(text + &carried.text(Life::AfterLoss)), &carried.json(&done))?;
+    } else {
+        report(output, &text, &done)?;
     }
-    let carried = CarriedOver::ask(client).await;
-    report(output, &(text + &carried.text(Life::AfterLoss)), &carried.json(&done))
+    super::switchover::check_moved(args.to.as_deref(), &done.to, &done.missed_reason)?;
+    Ok(Exit::Done)
 }
 
 /// The middle of a refusal of the form "not possible: what may be lost; advice".

@@ -9,7 +9,7 @@ use understudy_client::Client;
 
 use crate::args::{Output, parse_time};
 use crate::exit::Exit;
-use crate::output::{millis_text, print, print_json, report_unchanged};
+use crate::output::{millis_text, print, print_json, report, report_unchanged};
 
 #[derive(Debug, Args)]
 pub struct SwitchoverArgs {
@@ -39,26 +39,34 @@ pub async fn run(client: &Client, output: Output, args: SwitchoverArgs) -> anyho
         return report_unchanged(output, &format!("{} is the primary already", status.primary));
     }
 
-    let done = client.switchover(to).await?;
-    anyhow::ensure!(
-        done.to != done.from,
-        "the next primary failed during the switchover, so {} goes on, now on timeline {}; see understudy status",
-        done.from,
-        done.timeline
-    );
+    let done = client.switchover(to.clone()).await?;
     super::verify::warn_if_doubted(&status, &done.to);
 
-    match output {
-        Output::Table => print(&format!(
-            "{} is the primary now, on timeline {}; {} is a standby; commits were paused for {}\n",
-            done.to,
-            done.timeline,
-            done.from,
-            millis_text(done.paused.and_then(convert::duration).unwrap_or_default())
-        ))?,
-        Output::Json => print_json(&done)?,
-    }
+    report(output, &outcome_text(&done), &done)?;
+    check_moved(to.as_deref(), &done.to, &done.missed_reason)?;
+    anyhow::ensure!(done.to != done.from, "the primary has not moved; see understudy status");
     Ok(Exit::Done)
+}
+
+fn outcome_text(done: &v1::SwitchoverResponse) -> String {
+    let v1::SwitchoverResponse { from, to, timeline, .. } = done;
+    let paused = millis_text(done.paused.and_then(convert::duration).unwrap_or_default());
+    if to == from {
+        format!("{to} remains the primary, now on timeline {timeline}; commits were paused for {paused}\n")
+    } else {
+        format!(
+            "{to} is the primary now, on timeline {timeline}; {from} is a standby; commits were paused for {paused}\n"
+        )
+    }
+}
+
+/// Fails if the move did not happen. Older servers send no reason, so the names are compared, too.
+pub(super) fn check_moved(named: Option<&str>, primary: &str, missed_reason: &str) -> anyhow::Result<()> {
+    anyhow::ensure!(missed_reason.is_empty(), "{missed_reason}");
+    if let Some(named) = named.filter(|named| !named.eq_ignore_ascii_case(primary)) {
+        anyhow::bail!("{named} was not promoted: the election chose {primary}; see understudy status");
+    }
+    Ok(())
 }
 
 /// Only a primary that runs can hand over.
@@ -88,4 +96,17 @@ async fn schedule(
         Output::Json => print_json(&v1::ScheduleSwitchoverResponse { scheduled })?,
     }
     Ok(Exit::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_winner_than_the_named_node_is_a_failure_even_without_a_reason() {
+        assert!(check_moved(Some("C"), "c", "").is_ok());
+        assert!(check_moved(None, "b", "").is_ok());
+        assert!(check_moved(Some("c"), "b", "").is_err());
+        assert_eq!(check_moved(None, "b", "a cause").unwrap_err().to_string(), "a cause");
+    }
 }

@@ -57,7 +57,8 @@ impl Client {
         .await
     }
 
-    /// Makes another node the primary: the one with this name, or else the best standby.
+    /// Makes another node the primary: the one with this name, or else the best standby. If the election chooses otherwise,
+    /// the response names the winner, and `missed_reason` says why.
     ///
     /// # Errors
     /// [`ClientError::Invalid`] when this is not possible now; the old primary then goes on. Also when a failover has

@@ -85,7 +85,9 @@ export function switchOver({ primary: from, timeline, members }) {
   ];
   confirm("Switch over", "Switch over", describe, async () => {
     const done = await call(primary(), "switchover", { to, from_timeline: timeline }, TIMEOUT_MS);
-    if (done.to === done.from) return note("warn", `${done.from} is the primary again: the next primary has failed.`);
+    if (to ? done.to !== to : done.to === done.from) {
+      return note("warn", `${done.to} is the primary. ${done.missed_reason || "The switchover missed its target"}.`);
+    }
     return note("good", `${done.to} is the primary now. Writes paused for ${duration(done.paused_ms)}.`);
   });
 }

@@ -654,7 +654,7 @@ impl cluster_server::Cluster for Node {
             return Err(RpcError::refused("a switchover", "no node can take over").into());
         };
         (world.primary, world.timeline) = (Some(next), world.timeline + 1);
-        Ok(Response::new(v1::SwitchoverResponse { from, to, timeline: world.timeline, paused: None }))
+        Ok(Response::new(v1::SwitchoverResponse { from, to, timeline: world.timeline, ..Default::default() }))
     }
 
     async fn schedule_switchover(
@@ -669,7 +669,7 @@ impl cluster_server::Cluster for Node {
         if !allow_data_loss {
             return Err(RpcError::refused("a failover", "commits may be lost").into());
         }
-        Ok(Response::new(v1::FailoverResponse { to, timeline: 2 }))
+        Ok(Response::new(v1::FailoverResponse { to, timeline: 2, ..Default::default() }))
     }
 
     async fn stop(&self, _: Request<v1::StopRequest>) -> Result<Response<v1::StopResponse>, Status> {
