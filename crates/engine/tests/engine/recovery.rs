@@ -158,6 +158,7 @@ async fn a_full_disk_ends_the_engine_without_loss() {
     drop(engine);
     let engine = disk.open();
     promote(&engine);
+    make_all_safe(&engine).await;
     assert!(commit(&engine, once(1)).await.unwrap().already_done);
 }
 
@@ -208,6 +209,7 @@ async fn real_files_and_rocksdb_survive_a_stop_and_a_failover() {
     let engine = open();
     assert_eq!((engine.wal().end(), engine.visible().get()), (end, end));
     promote(&engine);
+    make_all_safe(&engine).await;
     for number in 0..50_u8 {
         let again = Commit { request_id: request(number), ..local(vec![put(&format!("key-{number:02}"), &value)]) };
         assert!(commit(&engine, again).await.unwrap().already_done);
