@@ -14,7 +14,7 @@
 //! | bytes of waiting requests | a queue for each kind | refused |
 //! | unread bytes of the waiting requests of a connection | three quarters of its window | refused |
 //! | logins of one address; open pipelines | a number | refused |
-//! | time until a message has arrived | [`Limits::arrival`], plus `ARRIVAL_BYTES_PER_SECOND` | aborted |
+//! | time until a message has arrived | [`Limits::arrival`], plus `ARRIVAL_BYTES_PER_SECOND`, and longer while it progresses | aborted |
 //!
 //! A request gets `NODE_BUSY` only if the queue is full or its deadline has passed, and keep-alives share no limit with other
 //! requests (INV-WAIT). Small messages have limits of their own, so reads and ordinary commits continue while large messages
@@ -70,6 +70,8 @@ use crate::methods::{Answer, Method};
 
 /// Allows for slow connections of 1 Mbit/s.
 const ARRIVAL_BYTES_PER_SECOND: usize = 128 << 10;
+/// On a thinner or shared link, the bytes that arrive earn more time at this rate. A trickle cannot hold memory for long.
+const PROGRESS_BYTES_PER_SECOND: u64 = 16 << 10;
 
 /// The error for a message, by its size and the limit.
 pub type TooLarge = fn(usize, usize) -> Status;

@@ -1,7 +1,6 @@
 //! The HTTP/2 servers of the gRPC ports.
 
 use std::io;
-use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -9,7 +8,8 @@ use futures::stream::BoxStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Error, Server};
 use understudy_net::dial::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES};
-use understudy_net::listen::Connection;
+use understudy_net::listen::{Connection, PING_INTERVAL};
+use understudy_net::liveness::PONG_WAIT_MAX;
 use understudy_rules::resources::memory::MemoryPlan;
 use understudy_types::limits;
 
@@ -56,8 +56,8 @@ fn builder() -> Server {
         .max_frame_size(FRAME_BYTES_MAX)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_STREAMS_MAX))
-        .http2_keepalive_interval(Some(Duration::from_secs(10)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(10)))
+        .http2_keepalive_interval(Some(PING_INTERVAL))
+        .http2_keepalive_timeout(Some(PONG_WAIT_MAX))
 }
 
 /// Each connection may buffer its window and one frame, and clients have many connections.
@@ -65,7 +65,7 @@ pub fn client_builder(window_bytes: u32) -> Server {
     builder()
         .initial_stream_window_size(window_bytes)
         .initial_connection_window_size(client_windows(window_bytes).connection_bytes)
-        .max_frame_size(window_bytes / 16)
+        .max_frame_size(FRAME_BYTES_MAX.min(window_bytes / 16))
 }
 
 pub fn client_windows(stream_bytes: u32) -> Windows {
@@ -105,6 +105,7 @@ impl EtcdConnectionLimits {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+    use std::time::Duration;
 
     use understudy_net::listen::{self, Places};
 

@@ -8,16 +8,18 @@ use std::time::Duration;
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
+use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 use understudy_types::text::{causes, with_causes};
 use understudy_types::{NodeId, NodeName};
 
+use crate::liveness::{Monitored, PONG_WAIT_MAX, PingTimes};
 use crate::tls::{self, ClientTls, Dialing, MemberNames, ServerTls, TlsMode};
 use crate::transport::{Listener, SocketOptions, Tcp, Transport};
 
-/// The size of HTTP/2 frames on both ends. With the windows below, bulk transfers are twice as fast as with the
-/// defaults.
-pub const FRAME_BYTES_MAX: u32 = 1 << 20;
+/// The size of HTTP/2 frames on both ends. Large frames save system calls, but a call sees its bytes arrive only frame by frame.
+/// This size needs half a second at 1 Mbit/s.
+pub const FRAME_BYTES_MAX: u32 = 64 << 10;
 /// How much data a stream can send before it is read, on both ends. This limits the memory for a peer that does not
 /// read.
 pub const STREAM_WINDOW_BYTES: u32 = 16 << 20;
@@ -32,8 +34,9 @@ const HANDSHAKE_TIMEOUT_FACTOR: u32 = 4;
 pub struct Tuning {
     /// Raised to [`Dialer::round_trip_max`], if that was set.
     pub connect_timeout: Duration,
-    /// The interval of HTTP/2 pings. The connection is closed if a ping is not answered within `ping_timeout`.
+    /// The interval of HTTP/2 pings.
     pub ping_interval: Duration,
+    /// How long a ping may wait [while no byte moves](crate::liveness). Raised like `connect_timeout`.
     pub ping_timeout: Duration,
     /// Send pings also while there is no request.
     pub ping_while_idle: bool,
@@ -74,6 +77,7 @@ pub struct Dialer {
     member: Option<Arc<OnceLock<MemberNames>>>,
     target: Option<NodeId>,
     stream_window_bytes: u32,
+    counter: Option<watch::Sender<u64>>,
 }
 
 impl Default for Dialer {
@@ -91,6 +95,7 @@ impl Dialer {
             member: None,
             target: None,
             stream_window_bytes: STREAM_WINDOW_BYTES,
+            counter: None,
         }
     }
 
@@ -146,6 +151,13 @@ impl Dialer {
     #[must_use]
     pub fn with_stream_window(self, stream_window_bytes: u32) -> Self {
         Self { stream_window_bytes, ..self }
+    }
+
+    /// Also returns how many bytes of answers the channels of the result have received, including those of unfinished messages.
+    /// The number shows progress: it rises in steps of some kilobytes, a few times a second.
+    pub fn counting(&self) -> (Self, watch::Receiver<u64>) {
+        let (counter, received_bytes) = watch::channel(0);
+        (Self { counter: Some(counter), ..self.clone() }, received_bytes)
     }
 
     /// How many round trips TLS adds to a new connection.
@@ -223,33 +235,32 @@ impl Dialer {
     fn connector(
         &self,
         tuning: &Tuning,
-    ) -> impl tower::Service<
-        Uri,
-        Response = TokioIo<Box<dyn crate::ByteStream>>,
-        Error = io::Error,
-        Future: Send + 'static,
-    > + Clone
+    ) -> impl tower::Service<Uri, Response = TokioIo<Monitored>, Error = io::Error, Future: Send + 'static>
+    + Clone
     + Send
     + 'static {
-        let Self { transport, round_trip_ms_max, member, .. } = self.clone();
+        let Self { transport, round_trip_ms_max, member, counter, .. } = self.clone();
         let dialing = self.dialing().cloned();
         // The transport applies the timeout. With a timeout of the endpoint, a caller could not recognize that its
         // request was never sent.
-        let Tuning { connect_timeout, unacknowledged_max, .. } = *tuning;
+        let Tuning { connect_timeout, unacknowledged_max, ping_interval, ping_timeout, .. } = *tuning;
+        let times = PingTimes { interval: ping_interval, timeout: ping_timeout, round_trip_ms_max };
         tower::service_fn(move |address: Uri| {
-            let round_trip = Duration::from_millis(round_trip_ms_max.load(Ordering::Relaxed));
+            let round_trip = Duration::from_millis(times.round_trip_ms_max.load(Ordering::Relaxed));
             let options = SocketOptions { connect_timeout: connect_timeout.max(round_trip), unacknowledged_max };
             let connecting = transport.connect(address.clone(), options);
             let (dialing, member) = (dialing.clone(), member.clone());
+            let (times, counter) = (times.clone(), counter.clone());
+            let monitor = move |stream| TokioIo::new(Monitored::dialed(stream, times, counter));
             async move {
-                let Some(dialing) = dialing else { return connecting.await.map(TokioIo::new) };
+                let Some(dialing) = dialing else { return connecting.await.map(monitor) };
                 // A channel polls this only while a request waits. The task lets the handshake outlast an impatient one.
                 let securing = tokio::spawn(async move {
                     let address = address.authority().map_or("", |authority| authority.as_str());
                     let limit = options.connect_timeout.saturating_mul(HANDSHAKE_TIMEOUT_FACTOR);
                     io::Result::Ok(tls::connect(&dialing, connecting.await?, address, member.as_deref(), limit).await?)
                 });
-                securing.await.map_err(io::Error::other)?.map(TokioIo::new)
+                securing.await.map_err(io::Error::other)?.map(monitor)
             }
         })
     }
@@ -260,7 +271,7 @@ fn endpoint(address: &str, tuning: &Tuning) -> Result<Endpoint, DialError> {
     Ok(endpoint
         .map_err(|_| DialError::Address(address.to_owned()))?
         .http2_keep_alive_interval(tuning.ping_interval)
-        .keep_alive_timeout(tuning.ping_timeout)
+        .keep_alive_timeout(PONG_WAIT_MAX)
         .keep_alive_while_idle(tuning.ping_while_idle)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX))

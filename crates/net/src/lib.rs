@@ -5,6 +5,7 @@
 //! | [`cert`] | makes certificates and revocation lists |
 //! | [`dial`] | opens gRPC channels to other nodes |
 //! | [`listen`] | accepts connections to the gRPC port, up to a limit, with reserved places for members and operators |
+//! | [`liveness`] | closes a connection on which no byte moves, and keeps a slow one |
 //! | [`member_channel`] | gives up a connection that has reached another node than the intended one |
 //! | `names` | looks up host names |
 //! | [`pipeline`] | sends frequent calls over one stream, for clients and for members that forward |
@@ -16,6 +17,7 @@
 pub mod cert;
 pub mod dial;
 pub mod listen;
+pub mod liveness;
 mod log_limit;
 pub mod member_channel;
 mod names;

@@ -7,7 +7,7 @@
 //!
 //! - when there is no place for it, or when another one displaces it from the places for operators,
 //! - when it has not completed the TLS handshake and sent the HTTP/2 preface within [`PREFACE_TIMEOUT`]. After that, the
-//!   server's HTTP/2 pings detect a dead connection.
+//!   server's HTTP/2 pings detect a dead connection ([`crate::liveness`]).
 //! - when its client does not read, and others need the memory of its answers ([`Outflow`]).
 //! - when its handshake fails. Each handshake has a task of its own, and already holds the place of its connection.
 //! - when it lacks the TLS that the port requires. It stays for [`PREFACE_TIMEOUT`], and every request is told why.
@@ -37,10 +37,12 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
 use understudy_api::error::{Reason, RpcError};
 
+use crate::liveness::frames::PREFACE;
+use crate::liveness::{Monitored, PingTimes};
 use crate::log_limit::LogLimit;
 use crate::tls::{Port, ServerTls, Subject};
 use crate::{ByteStream, Listener};
-use authority::{AuthorityRepair, PREFACE};
+use authority::AuthorityRepair;
 use places::Place;
 pub use places::{InUse, Places};
 
@@ -54,6 +56,8 @@ const NEEDS_TLS: &str =
 
 /// How long a new connection may take to complete its handshake and send the HTTP/2 preface.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A server pings a connection that has been silent for this time, and closes it if no byte moves for as long again.
+pub const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The other end of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -177,10 +181,11 @@ pub fn accept_as(
         let connection = next(&*listener, &shared).await;
         Some((connection, (listener, shared)))
     });
-    let Some(tls) = tls else { return admitted.map(Ok).left_stream() };
+    let Some(tls) = tls else { return admitted.map(Connection::monitored).map(Ok).left_stream() };
     // The places limit the number of handshakes.
     let handshakes = admitted.map(move |connection| tokio::spawn(connection.secure(tls.clone(), port)));
-    handshakes.buffer_unordered(usize::MAX).filter_map(|secured| ready(secured.ok().flatten().map(Ok))).right_stream()
+    let secured = handshakes.buffer_unordered(usize::MAX).filter_map(|secured| ready(secured.ok().flatten()));
+    secured.map(Connection::monitored).map(Ok).right_stream()
 }
 
 async fn next(listener: &dyn Listener, shared: &Arc<Shared>) -> Connection {
@@ -240,6 +245,13 @@ impl Connection {
         let accepted = accepted.ok()?;
         (self.stream, self.remote, self.lacks_tls) = (accepted.stream, accepted.remote, accepted.lacks_tls);
         Some(self)
+    }
+
+    fn monitored(mut self) -> Self {
+        let stream = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
+        let times = PingTimes { interval: PING_INTERVAL, timeout: PING_INTERVAL, round_trip_ms_max: Arc::default() };
+        self.stream = Box::new(Monitored::accepted(stream, times));
+        self
     }
 
     fn check_not_stalled(&self) -> io::Result<()> {

@@ -18,7 +18,8 @@ use understudy_types::limits;
 
 use super::fields::{FIELD_BYTES, Fields};
 use super::{
-    ARRIVAL_BYTES_PER_SECOND, Budget, HEADER_BYTES, Kind, SMALL_BYTES_MAX, SharedReserved, TooLarge, Waiting, Windows,
+    ARRIVAL_BYTES_PER_SECOND, Budget, HEADER_BYTES, Kind, PROGRESS_BYTES_PER_SECOND, SMALL_BYTES_MAX, SharedReserved,
+    TooLarge, Waiting, Windows,
 };
 
 /// The position within the body of a request.
@@ -84,6 +85,8 @@ impl Counted {
                     if *missing == 0 {
                         self.progress = Progress::Done;
                         self.reserve_fields()?;
+                    } else {
+                        self.note_progress(here);
                     }
                 }
                 Progress::Done => {
@@ -92,6 +95,12 @@ impl Counted {
             }
         }
         Ok(())
+    }
+
+    /// Time cannot be saved up, so a sender that stops has only [`super::Limits::arrival`] left.
+    fn note_progress(&mut self, bytes: usize) {
+        let earned = Duration::from_millis(bytes as u64 * 1_000 / PROGRESS_BYTES_PER_SECOND);
+        self.until += earned.min((Instant::now() + self.budget.arrival).saturating_duration_since(self.until));
     }
 
     fn reserve_message(&mut self, length: usize) -> Result<(), Status> {

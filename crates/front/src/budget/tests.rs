@@ -233,6 +233,22 @@ async fn a_message_that_does_not_arrive_in_time_loses_its_reservation() {
     assert_eq!(budget.requests.usage(Kind::Commit).requests, 0);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_slow_message_gets_more_time_but_a_trickle_does_not() {
+    let budget = Budget::new(widest(), &Arc::default());
+    for (bytes_per_second, is_in_time) in [(32 << 10, true), (1 << 10, false)] {
+        let mut counted = Counted { fields: None, ..counted(&budget) };
+        // The header of a message of 4 MiB.
+        counted.inspect(&[0, 0, 0x40, 0, 0]).unwrap();
+        for _ in 0..100 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            counted.inspect(&vec![0; bytes_per_second]).unwrap();
+        }
+        assert_eq!(counted.until > Instant::now(), is_in_time);
+        assert!(counted.until <= Instant::now() + budget.arrival);
+    }
+}
+
 fn reason(status: &Status) -> Option<Reason> {
     RpcError::from_status(status).map(|error| error.reason)
 }

@@ -5,9 +5,8 @@
 //! and the HPACK tables of both ends in step. The C core repeats the field whenever its table has evicted it, so such a connection
 //! is followed until it closes. Any other is followed only to the end of its first HEADERS frame.
 
-pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const FRAME_HEADER_BYTES: usize = 9;
-const HEADERS: u8 = 1;
+use crate::liveness::frames::{FRAME_HEADER_BYTES, HEADERS, PREFACE};
+
 /// The name with its length. The C core writes it, and the value, without an index or Huffman coding.
 const NAME: &[u8] = b"\x0a:authority";
 

@@ -20,7 +20,7 @@ use understudy_types::text::causes;
 use super::peer;
 use super::pipelines::Pipelines;
 
-/// The cluster state tells of a failover, so pings need only find dead connections. They may wait behind large commits.
+/// The cluster state tells of a failover, so pings need only find dead connections. A large commit is progress.
 pub(super) const TUNING: Tuning = Tuning { ping_timeout: Duration::from_secs(5), ..Tuning::PEER };
 
 /// Beats and WAL have other connections, so they never wait behind a commit.
