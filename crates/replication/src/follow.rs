@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use understudy_rules::health::observation::StreamState;
-use understudy_types::{Lsn, TimelineHistory, WatchReceiverExt};
+use understudy_types::{Lsn, TimelineHistory, WatchExt, WatchReceiverExt};
 
 use crate::activity::Activity;
 use crate::error::NOT_IN_MEMBER_LIST;
@@ -32,6 +32,8 @@ pub struct ReceiverStatus {
     /// When WAL arrived last. Keepalives do not count. Arriving WAL shows that the primary is alive, even if its beats
     /// are missing.
     pub last_received: Option<Instant>,
+    /// Rises while WAL arrives, also within a record.
+    pub received_bytes: u64,
     /// Why there is no stream; `None` during a stream and before the end of the first attempt.
     pub problem: Option<String>,
     /// The file name of the next segment if the upstream has removed it or found it damaged, so that this node must be
@@ -46,6 +48,7 @@ impl Default for ReceiverStatus {
             state: StreamState::Startup,
             upstream_end: Lsn::INVALID,
             last_received: None,
+            received_bytes: 0,
             problem: None,
             wal_gone: None,
             activity: Activity::default(),
@@ -107,6 +110,7 @@ fn status_of<L: LogSink>(link: &Link<L>) -> ReceiverStatus {
         state: link.receiver.state(),
         upstream_end: link.receiver.upstream_end(),
         last_received: link.last_data_at,
+        received_bytes: link.received_bytes.get(),
         problem: link.receiver.failure().map(ToString::to_string).or(waiting),
         wal_gone: link.receiver.wal_gone().map(str::to_owned),
         activity: link.activity,

@@ -32,8 +32,10 @@ use crate::waits::{changed, elapsed_ms, next_poll, wait_until};
 /// Messages that wait for the connection. An acknowledgement is created only when there is room for it.
 const OUTBOUND_MESSAGES_MAX: usize = 4;
 
-/// The interval of HTTP/2 pings if `wal_receiver_timeout` is disabled.
-const PING_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
+/// The stream has its own pings. One of HTTP/2 would keep the upstream from reading acknowledgements while its socket is full.
+const NO_PINGS: Duration = Duration::from_secs(24 * 60 * 60);
+/// If `wal_receiver_timeout` is disabled, the operating system ends a connection on which nothing is acknowledged for this time.
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
 
 type Opening = Pin<Box<dyn Future<Output = Result<Box<Opened>, NotOpened>> + Send>>;
 
@@ -43,6 +45,7 @@ enum Event {
     Opened(Result<Box<Opened>, NotOpened>),
     Room,
     Incoming(Result<Option<internal::FromUpstream>, tonic::Status>),
+    Bytes,
     Tick,
 }
 
@@ -76,6 +79,8 @@ pub struct StreamConfig {
 /// A walreceiver with its log and its connection.
 pub(crate) struct Link<L> {
     pub(crate) receiver: WalReceiver,
+    /// See [`Dialer::counting`].
+    pub(crate) received_bytes: watch::Receiver<u64>,
     /// When WAL arrived last.
     pub(crate) last_data_at: Option<Instant>,
     pub(crate) activity: Activity,
@@ -99,6 +104,7 @@ pub(crate) struct Link<L> {
 impl<L: LogSink> Link<L> {
     pub(crate) fn new(log: Arc<L>, config: StreamConfig, history: TimelineHistory) -> Self {
         let StreamConfig { dialer, address, receiver } = config;
+        let (dialer, received_bytes) = dialer.counting();
         let timing = receiver.timing;
         // Subscribe before reading the positions, so that no change in between is missed.
         let (written, flushed, visible) = (log.written(), log.flushed(), log.visible());
@@ -106,6 +112,7 @@ impl<L: LogSink> Link<L> {
         let receiver = WalReceiver::new(receiver, log.positions(), history, 0);
         Self {
             receiver,
+            received_bytes,
             last_data_at: None,
             activity: Activity::default(),
             log,
@@ -147,6 +154,7 @@ impl<L: LogSink> Link<L> {
             opened = open_result(&mut self.opening) => Event::Opened(opened),
             () = wait_for_room(&mut self.outbound), if transmits => Event::Room,
             message = next_message(&mut self.inbound), if reads => Event::Incoming(message),
+            () = changed(&mut self.received_bytes) => Event::Bytes,
             () = wait_until(deadline) => Event::Tick,
         };
         let now_ms = self.now_ms();
@@ -156,6 +164,10 @@ impl<L: LogSink> Link<L> {
             Event::Opened(opened) => self.on_opened(opened, now_ms),
             Event::Room => self.transmit(now_ms),
             Event::Incoming(message) => self.on_incoming(message, now_ms),
+            Event::Bytes => {
+                self.last_data_at = Some(Instant::now());
+                self.receiver.handle_bytes(now_ms);
+            }
             Event::Tick => self.receiver.handle_tick(now_ms),
         }
         self.run_actions();
@@ -362,14 +374,10 @@ fn gone_segment(status: &tonic::Status) -> Option<String> {
     Some(error.get("segment").unwrap_or_default().to_owned())
 }
 
-/// HTTP/2 pings detect a dead connection within `wal_receiver_timeout`.
 fn tuning(timing: &ReceiverTiming) -> Tuning {
-    let half = match timing.timeout_ms {
-        0 => PING_INTERVAL_DEFAULT,
-        timeout_ms => Duration::from_millis((timeout_ms / 2).max(1)),
-    };
+    let unacknowledged_max = (timing.timeout_ms == 0).then_some(UNACKNOWLEDGED_MAX);
     let connect_timeout = Duration::from_millis(timing.connect_timeout_ms);
-    Tuning { connect_timeout, ping_interval: half, ping_timeout: half, ..Tuning::PEER }
+    Tuning { connect_timeout, ping_interval: NO_PINGS, unacknowledged_max, ..Tuning::PEER }
 }
 
 async fn switch_result(switching: &mut Option<JoinHandle<Result<(), LogError>>>) -> Result<(), String> {

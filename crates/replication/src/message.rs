@@ -45,6 +45,8 @@ pub struct Ack {
     pub position: AckPosition,
     /// The upstream must answer with a keepalive at once.
     pub reply_requested: bool,
+    /// Bytes of an unfinished message have arrived. This keeps the stream open, and never counts for a commit.
+    pub is_receiving: bool,
 }
 
 /// Standby to upstream.

@@ -7,6 +7,7 @@
 //! | `Data` from 0/01000100 on | `Append`, `AdvanceSafe` |
 //! | the standby has written, flushed or applied WAL | one acknowledgement of all new positions, at once |
 //! | the same, but the last `Data` says that only flushes are awaited | the other positions wait for the next flush, or 10 ms |
+//! | bytes of an unfinished message arrive | the timeout begins anew; an acknowledgement tells the upstream |
 //! | `EndOfTimeline` 2 at 0/01000500 | `SwitchTimeline` once the cluster state contains timeline 2, then `Connect` |
 //! | the stream ends otherwise, breaks, or is silent for the timeout | `Disconnect`, then `Connect` after a pause |
 //!
@@ -65,6 +66,8 @@ pub struct WalReceiver {
     upstream_safe: Lsn,
     caught_up: bool,
     ack_due: bool,
+    /// See [`Ack::is_receiving`].
+    is_receiving: bool,
     acked: AckPosition,
     only_flushes_until_ms: Option<u64>,
 }
@@ -84,6 +87,7 @@ impl WalReceiver {
             upstream_safe: Lsn::INVALID,
             caught_up: false,
             ack_due: false,
+            is_receiving: false,
             acked: AckPosition::default(),
             only_flushes_until_ms: None,
         }
@@ -163,7 +167,7 @@ impl WalReceiver {
     pub fn wants_to_transmit(&self, now_ms: u64) -> bool {
         let Phase::Open { .. } = self.phase else { return false };
         let moved = self.config.fetch.is_none() && self.has_moved();
-        self.ack_due || moved || self.pace.ack_is_due(now_ms) || self.pace.ping_is_due(now_ms)
+        self.ack_due || self.is_receiving || moved || self.pace.ack_is_due(now_ms) || self.pace.ping_is_due(now_ms)
     }
 
     /// Whether a position has moved since the last acknowledgement. Commits at level `remote_write` wait for the
@@ -194,7 +198,8 @@ impl WalReceiver {
             // A fetching node has sealed, so it only shows that it is alive and acknowledges no position (INV-SEALED).
             Some(_) => AckPosition::default(),
         };
-        Some(FromStandby::Ack(Ack { timeline: upstream, position: self.acked, reply_requested }))
+        let is_receiving = std::mem::take(&mut self.is_receiving);
+        Some(FromStandby::Ack(Ack { timeline: upstream, position: self.acked, reply_requested, is_receiving }))
     }
 
     /// When to call [`Self::handle_tick`], [`Self::poll_action`] and [`Self::poll_transmit`] again if there is no other
@@ -269,6 +274,13 @@ impl WalReceiver {
             Some(Failure::WalGone { segment, .. }) => Some(segment),
             Some(_) | None => None,
         }
+    }
+
+    /// Bytes have arrived that complete no message yet.
+    pub fn handle_bytes(&mut self, now_ms: u64) {
+        self.pace.message_received(now_ms);
+        // While WAL waits for the disk, only writing it is progress. Otherwise commits would keep waiting for a disk that hangs.
+        self.is_receiving = self.own.written == self.own.end;
     }
 
     pub fn handle_message(&mut self, message: FromUpstream, now_ms: u64) {

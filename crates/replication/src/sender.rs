@@ -8,6 +8,7 @@
 //! | `start`: the same standby, now on timeline 2 | `Started`, then `Read` up to the end of the WAL |
 //! | the standby has acknowledged all WAL that existed | streaming |
 //! | the safe LSN moves while there is no WAL to send | `Keepalive` at once, unless more WAL is about to follow ([`hold`]) |
+//! | the standby receives bytes of an unfinished message | counts like a new acknowledgement, but only for the timeout |
 //! | no new acknowledgement for half the timeout | `Keepalive` that requests one |
 //! | no new acknowledgement for the whole timeout | the connection is closed |
 //!
@@ -114,7 +115,7 @@ pub struct WalSender {
     /// The end of the WAL at the first moment when all of it was sent. See "When a standby is streaming" above.
     all_sent_lsn: Option<Lsn>,
     timeout_ms: u64,
-    /// When the standby last confirmed something new, or had everything.
+    /// When the standby last received something new, or had everything.
     last_ack_ms: u64,
     ping_sent: bool,
     reply_due: bool,
@@ -220,7 +221,7 @@ impl WalSender {
         }
         // A standby that receives nothing may still send messages. They do not count, because commits would wait for it in
         // vain. A fetching standby acknowledges no position.
-        if write > self.acked.write || write >= self.sent || self.fetch_until.is_some() {
+        if write > self.acked.write || write >= self.sent || ack.is_receiving || self.fetch_until.is_some() {
             self.last_ack_ms = now_ms;
             self.ping_sent = false;
         }

@@ -36,14 +36,15 @@ use crate::session::{Registration, Session};
 /// Messages that wait for the connection, per stream. A slow standby needs only these and the buffers of HTTP/2.
 const OUTBOUND_MESSAGES_MAX: usize = 4;
 /// The time limit for the first message. It does not depend on `wal_sender_timeout`, which may be very long or
-/// disabled, because any client can open a stream.
+/// disabled, because any client can open a stream. The message is small and comes with the request, so distance does not matter.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a standby may wait here for a timeline to be served, before it is told why it gets no stream.
+/// How long a standby may wait here for a timeline to be served, before it is told why it gets no stream. It asks again, so a slow
+/// promotion only costs another attempt.
 const SERVING_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SenderSettings {
-    /// `wal_sender_timeout`: the connection is closed after this time without a message from the standby. Zero disables
+    /// `wal_sender_timeout`: the connection is closed after this time without progress of the standby. Zero disables
     /// the timeout.
     pub timeout_ms: u64,
     /// `max_wal_senders`.

@@ -30,7 +30,8 @@ use crate::serve::{Admission, not_a_member};
 use crate::waits::{changed, elapsed_ms, next_poll, wait_until};
 
 /// How long the last message of a stream waits for a standby that does not read. If the standby has connected again,
-/// there is no wait, because its new stream starts only after the end of this one.
+/// there is no wait, because its new stream starts only after the end of this one. The message only gives a reason, so a
+/// thin link may lose it.
 const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The delay before a standby is refused because of damaged WAL, since it retries at once.

@@ -85,6 +85,7 @@ impl From<FromStandby> for internal::FromStandby {
                 flush_lsn: ack.position.flush.get(),
                 apply_lsn: ack.position.apply.get(),
                 reply_requested: ack.reply_requested,
+                is_receiving: ack.is_receiving,
             }),
         };
         Self { message: Some(message) }
@@ -105,6 +106,7 @@ impl TryFrom<internal::FromStandby> for FromStandby {
                     apply: Lsn::new(ack.apply_lsn),
                 },
                 reply_requested: ack.reply_requested,
+                is_receiving: ack.is_receiving,
             }),
         })
     }
@@ -202,7 +204,7 @@ mod tests {
         };
         let (write, flush, apply) = (Lsn::new(3), Lsn::new(2), Lsn::new(1));
         let position = AckPosition { write, flush, apply };
-        let ack = Ack { timeline: TimelineId::new(5), position, reply_requested: true };
+        let ack = Ack { timeline: TimelineId::new(5), position, reply_requested: true, is_receiving: true };
         for message in [FromStandby::Start(start), FromStandby::Ack(ack)] {
             assert_eq!(FromStandby::try_from(internal::FromStandby::from(message.clone())), Ok(message));
         }

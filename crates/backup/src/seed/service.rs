@@ -18,7 +18,7 @@ use understudy_wal::segment::FORMAT_VERSION;
 use super::source::{OUTBOUND_MESSAGES_MAX, SeedSender};
 use crate::checkpoint::DataSource;
 
-/// The time limit for the first message.
+/// The time limit for the first message, which is small and comes with the request.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Implemented by the node.

@@ -40,7 +40,8 @@ use crate::checkpoint::{Checkpoint, Checkpoints, DataSource, drop_in_background}
 pub(crate) const OUTBOUND_MESSAGES_MAX: usize = 2;
 /// The interval of keepalives to a node that waits for the list of files.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// The time limit for sending a message. It is long, because the disk of the seeded node may be slow.
+/// The time limit for sending a message. It is long, because the disk of the seeded node may be slow. A message has at most
+/// [`CHUNK_BYTES`], so this limits a lack of progress, and not the size of a file.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

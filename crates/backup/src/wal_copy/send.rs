@@ -11,7 +11,8 @@ use understudy_wal::{Chunk, Wal, WalError};
 use super::{Beginning, WalCopyError};
 use crate::seed::CHUNK_BYTES;
 
-/// How long a client may take to receive a piece.
+/// How long a client may take to receive a piece. The call ends behind the pieces that are on their way, so a longer record still
+/// arrives, and the client continues after it.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
 /// How soon a new timeline is noticed if there are no commits.
 const TIMELINE_INTERVAL: Duration = Duration::from_millis(500);

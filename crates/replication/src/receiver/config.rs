@@ -28,7 +28,7 @@ pub struct ReceiverConfig {
 /// The timeouts and intervals of a walreceiver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReceiverTiming {
-    /// `wal_receiver_timeout`: the connection is closed after this time without a message. Zero disables the timeout.
+    /// `wal_receiver_timeout`: the connection is closed after this time without a byte. Zero disables the timeout.
     pub timeout_ms: u64,
     /// `wal_receiver_status_interval`: the longest time between two acknowledgements. If it is zero, acknowledgements
     /// are sent only when a position has moved.
@@ -45,7 +45,8 @@ impl From<&Settings> for ReceiverTiming {
         Self {
             timeout_ms: settings.wal_receiver_timeout_ms,
             status_interval_ms: settings.wal_receiver_status_interval_ms,
-            connect_timeout_ms: 3_000,
+            // This takes three round trips with TLS, and few bytes. The upper limit suits the longest supported round trip.
+            connect_timeout_ms: settings.primary_timeout_ms.clamp(3_000, 10_000),
             // Commits may wait for this standby.
             pause_min_ms: 4,
             pause_max_ms: 1_000,

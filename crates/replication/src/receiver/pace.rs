@@ -24,7 +24,7 @@ impl Pace {
         self.timing = timing;
     }
 
-    /// The upstream has sent a message.
+    /// The upstream has sent a message, or a part of one.
     pub(super) fn message_received(&mut self, now_ms: u64) {
         self.last_message_ms = now_ms;
         self.ping_sent = false;

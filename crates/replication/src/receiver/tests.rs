@@ -82,9 +82,12 @@ fn drain(receiver: &mut WalReceiver, now_ms: u64) -> Vec<String> {
         });
     }
     while let Some(message) = receiver.poll_transmit(now_ms) {
-        let FromStandby::Ack(Ack { timeline, position: p, reply_requested }) = message else { panic!("an ack") };
+        let FromStandby::Ack(Ack { timeline, position: p, reply_requested, is_receiving }) = message else {
+            panic!("an ack")
+        };
         let reply = if reply_requested { ", reply" } else { "" };
-        done.push(format!("ack {timeline}: {} {} {}{reply}", rel(p.write), rel(p.flush), rel(p.apply)));
+        let receiving = if is_receiving { ", receiving" } else { "" };
+        done.push(format!("ack {timeline}: {} {} {}{reply}{receiving}", rel(p.write), rel(p.flush), rel(p.apply)));
     }
     done
 }
@@ -118,6 +121,27 @@ fn received_wal_is_appended_and_acknowledged_once() {
     assert_eq!(drain(&mut receiver, 2), ["ack 1: 500 500 30"], "one acknowledgement for two flushes");
     assert_eq!(drain(&mut receiver, 3), [""; 0]);
     assert_eq!((receiver.upstream_end(), receiver.upstream_safe()), (at(500), at(30)));
+}
+
+#[test]
+fn bytes_of_an_unfinished_record_are_progress() {
+    let mut receiver = open(500);
+    for now_ms in [9_000, 18_000, 27_000] {
+        receiver.handle_tick(now_ms);
+        receiver.handle_bytes(now_ms);
+        assert_eq!(drain(&mut receiver, now_ms), ["ack 1: 100 100 0, receiving"]);
+    }
+    receiver.handle_tick(37_000);
+    assert_eq!(drain(&mut receiver, 37_000), ["disconnect"]);
+}
+
+#[test]
+fn arriving_bytes_do_not_hide_a_disk_that_hangs() {
+    let mut receiver = open(500);
+    receiver.handle_message(data(100, 50, 500, 20), 1);
+    drain(&mut receiver, 1);
+    receiver.handle_bytes(2);
+    assert_eq!(drain(&mut receiver, 2), [""; 0]);
 }
 
 /// Commits at levels `remote_write` and `remote_apply` wait for these acknowledgements.

@@ -53,7 +53,7 @@ fn start(timeline: u32, end: u64) -> Start {
 
 fn ack(timeline: u32, bytes: u64) -> Ack {
     let position = AckPosition { write: at(bytes), flush: at(bytes), apply: at(0) };
-    Ack { timeline: tl(timeline), position, reply_requested: false }
+    Ack { timeline: tl(timeline), position, reply_requested: false, is_receiving: false }
 }
 
 /// Returns all messages that the sender has, with at most `room` bytes of WAL in each `Data`.
@@ -306,6 +306,18 @@ fn a_standby_that_sends_but_receives_nothing_is_dropped() {
     assert!(sender.handle_tick(15_000).is_err());
     sender.handle_ack(&ack(1, 60), 15_000).expect("progress");
     assert_eq!(sender.handle_tick(15_000), Ok(()));
+}
+
+#[test]
+fn an_unfinished_record_keeps_the_stream_open_and_acknowledges_nothing() {
+    let mut sender = accept(&upstream(&[(1, 0)], 500), &start(1, 50));
+    drain(&mut sender, 0, 600);
+    for now_ms in [9_000, 18_000, 27_000] {
+        assert_eq!(sender.handle_tick(now_ms), Ok(()));
+        sender.handle_ack(&Ack { is_receiving: true, ..ack(1, 50) }, now_ms).expect("progress");
+    }
+    assert_eq!(sender.acked(), ack(1, 50).position);
+    assert!(sender.handle_tick(37_000).is_err());
 }
 
 #[test]

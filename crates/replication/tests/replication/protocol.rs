@@ -69,7 +69,7 @@ fn start(timeline: u32, start_lsn: Lsn) -> internal::Start {
 fn ack(timeline: u32, lsn: Lsn) -> Up {
     let lsn = lsn.get();
     let (write_lsn, flush_lsn, apply_lsn) = (lsn, lsn, 0);
-    Up::Ack(internal::Ack { timeline, write_lsn, flush_lsn, apply_lsn, reply_requested: false })
+    Up::Ack(internal::Ack { timeline, write_lsn, flush_lsn, apply_lsn, ..Default::default() })
 }
 
 async fn primary() -> (std::sync::Arc<TestNode>, std::sync::Arc<TestUpstream>, Server, TimelineHistory) {

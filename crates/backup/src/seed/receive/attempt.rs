@@ -17,7 +17,7 @@ use understudy_api::internal;
 use understudy_api::internal::seeding_client::SeedingClient;
 use understudy_api::internal::{from_seeded, from_seeder};
 use understudy_net::dial::describe;
-use understudy_net::{MemberChannel, Tuning};
+use understudy_net::{Dialer, MemberChannel, Tuning};
 use understudy_types::data_dir::SEED;
 use understudy_types::{ClusterVersion, Lsn, Position, SystemId, TimelineHistory, TimelineId, WatchExt};
 use understudy_wal::segment::FORMAT_VERSION;
@@ -47,6 +47,8 @@ pub(in crate::seed) struct Attempt {
     pub offers_older_wal: bool,
     outbound: mpsc::Sender<internal::FromSeeded>,
     inbound: Streaming<internal::FromSeeder>,
+    /// Rises also while a chunk is unfinished.
+    received_bytes: watch::Receiver<u64>,
 }
 
 /// The thread that writes the received chunks.
@@ -91,7 +93,8 @@ impl Attempt {
         status: watch::Sender<SeedingStatus>,
     ) -> Result<Self, SeedError> {
         let within = Duration::from_millis(config.timeout_ms);
-        let opening = Self::connect(&config, resume);
+        let (dialer, received_bytes) = config.dialer.counting();
+        let opening = Self::connect(&config, &dialer, resume);
         let opened = tokio::select! {
             () = cancel.cancelled() => return Err(SeedError::Cancelled),
             opened = tokio::time::timeout(within, opening) => opened,
@@ -99,7 +102,7 @@ impl Attempt {
         let address = config.source_address.clone();
         match opened {
             Ok(Ok((outbound, inbound))) => {
-                Ok(Self { config, cancel, status, offers_older_wal: false, outbound, inbound })
+                Ok(Self { config, cancel, status, offers_older_wal: false, outbound, inbound, received_bytes })
             }
             Ok(Err(reason)) => Err(SeedError::Refused { address, reason }),
             Err(_) => Err(SeedError::Silent { address, silent_ms: config.timeout_ms }),
@@ -108,11 +111,12 @@ impl Attempt {
 
     async fn connect(
         config: &SeedConfig,
+        dialer: &Dialer,
         resume: Lsn,
     ) -> Result<(mpsc::Sender<internal::FromSeeded>, Streaming<internal::FromSeeder>), String> {
         let within = Duration::from_millis(config.timeout_ms);
         let tuning = Tuning { connect_timeout: within, ping_timeout: within, ..Tuning::PEER };
-        let connecting = MemberChannel::connect(&config.dialer, &config.source_address, &tuning);
+        let connecting = MemberChannel::connect(dialer, &config.source_address, &tuning);
         let channel = connecting.await.map_err(|error| error.to_string())?;
         let (outbound, messages) = mpsc::channel(WANTS_MAX + 2);
         let start = from_seeded::Message::Start(internal::SeedStart {
@@ -142,7 +146,9 @@ impl Attempt {
         loop {
             let timeout = Duration::from_millis(self.config.timeout_ms);
             let message = tokio::select! {
+                biased;
                 () = self.cancel.cancelled() => return Err(SeedError::Cancelled),
+                Ok(()) = self.received_bytes.changed() => continue,
                 message = tokio::time::timeout(timeout, self.inbound.message()) => message,
             };
             let broken = |reason: String| SeedError::Broken { address: self.config.source_address.clone(), reason };
