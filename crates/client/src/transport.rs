@@ -13,6 +13,7 @@
 //! | `route` | one call to the primary: attempts, races and backoff until the deadline |
 //! | `spread` | reads that standbys may answer, too |
 //! | `call` | one attempt, and the request id and the outcome of every write |
+//! | `last_byte` | tells a silent stream from one with a large message on its way |
 //! | `classify` | what a gRPC status means for the next attempt |
 //! | `trace` | passes the caller's trace context to the server |
 
@@ -20,6 +21,7 @@ pub(crate) mod call;
 pub(crate) mod classify;
 pub(crate) mod clusters;
 mod detour;
+pub(crate) mod last_byte;
 pub(crate) mod link;
 pub(crate) mod locate;
 mod login;

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 const PATH_BYTES_MAX: usize = 1_024;
 /// Leaves room for a byte order mark and line ends.
 const PASSWORD_FILE_BYTES_MAX: usize = PASSWORD_BYTES_MAX + 16;
-/// Long enough for a failover of the source, and for the largest page on a slow link.
+/// Long enough for a failover of the source. Pages and commits only have to begin within it.
 const CALL_TIME: Duration = Duration::from_secs(10);
 /// A source may be on another continent.
 const CONNECT_TIME: Duration = Duration::from_secs(2);

@@ -191,7 +191,7 @@ impl Task {
             start: start.clone(),
             system_id: subscription.source.to_string(),
         };
-        let sent = source.copy_slot(request).await;
+        let sent = source.copy_slot_once(request).await;
         let mut page = Page::new(sent.map_err(|error| Trouble::of_source(&error, &subscription.connection))?)?;
 
         if subscription.resync.is_some() {

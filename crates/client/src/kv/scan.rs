@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 use tracing::Instrument;
@@ -20,6 +20,7 @@ use crate::kv::keys::{Item, after_prefix};
 use crate::kv::read::{ReadOptions, ReadPreference, parse_token};
 use crate::transport::call::{position, server_too_old};
 use crate::transport::classify::{Next, classify};
+use crate::transport::last_byte::LastByte;
 use crate::transport::link::Link;
 use crate::transport::nodes::kv;
 use crate::transport::pipeline::short_scan;
@@ -126,7 +127,7 @@ pub struct Entry {
 /// The answer of one node to a scan or to the rest of one.
 pub(crate) struct Part {
     /// `None` if one message had all entries.
-    stream: Option<Streaming<v1::ScanResponse>>,
+    stream: Option<Pages>,
     /// The entries of the last message that were not taken yet.
     entries: VecDeque<v1::Entry>,
     position: Position,
@@ -144,8 +145,10 @@ impl Part {
         let mut request = with_timeout(request, left);
         request.metadata_mut().insert(PROGRESS_HEADER, MetadataValue::from_static("1"));
 
-        let mut stream = kv(link).scan(request).await?.into_inner();
-        let first = receive(&mut stream, Instant::now()).await?;
+        let (link, last_byte) = LastByte::observe(link);
+        let messages = kv(link).scan(request).await?.into_inner();
+        let mut stream = Pages { messages, last_byte, is_awaited: false };
+        let first = stream.receive().await?;
         let first = first.unwrap_or(v1::ScanResponse { reverse, ..v1::ScanResponse::default() });
         if first.reverse != reverse {
             return Err(server_too_old("a scan in reverse order"));
@@ -153,17 +156,28 @@ impl Part {
         Ok(Self::new(first, Some(stream)))
     }
 
-    fn new(first: v1::ScanResponse, stream: Option<Streaming<v1::ScanResponse>>) -> Self {
+    fn new(first: v1::ScanResponse, stream: Option<Pages>) -> Self {
         let position = position(first.read_position);
         Self { stream, entries: first.entries.into(), position, token: parse_token(&first.token) }
     }
 }
 
-async fn receive(
-    stream: &mut Streaming<v1::ScanResponse>,
-    waiting_since: Instant,
-) -> Result<Option<v1::ScanResponse>, Status> {
-    timeout_at(waiting_since + IDLE_MAX, stream.message()).await.map_err(|_| idle()).flatten()
+struct Pages {
+    messages: Streaming<v1::ScanResponse>,
+    last_byte: LastByte,
+    /// A dropped call has begun to wait for the next message, and its time still counts.
+    is_awaited: bool,
+}
+
+impl Pages {
+    async fn receive(&mut self) -> Result<Option<v1::ScanResponse>, Status> {
+        if !std::mem::replace(&mut self.is_awaited, true) {
+            self.last_byte.restart();
+        }
+        let received = self.last_byte.wait(IDLE_MAX, self.messages.message()).await;
+        self.is_awaited = false;
+        received.map_err(|_| idle()).flatten()
+    }
 }
 
 /// The entries of one scan, all read at one position.
@@ -179,8 +193,6 @@ pub struct ScanStream {
     repeats_first: bool,
     /// Since when nodes have failed without sending a new entry.
     failing_since: Option<Instant>,
-    /// Since when the next message is awaited, over all dropped calls.
-    waiting_since: Option<Instant>,
     /// The request for `rest` after `part` has failed. It is a task, so that it outlasts a dropped call, but not the scan.
     resuming: JoinSet<Result<Part, ClientError>>,
     ended: bool,
@@ -196,7 +208,6 @@ impl ScanStream {
             rest,
             repeats_first: false,
             failing_since: None,
-            waiting_since: None,
             resuming: JoinSet::new(),
             ended: false,
         };
@@ -252,9 +263,7 @@ impl ScanStream {
                 self.part.entries.pop_front();
             }
         } else if let Some(stream) = &mut self.part.stream {
-            let received = receive(stream, *self.waiting_since.get_or_insert_with(Instant::now)).await;
-            self.waiting_since = None;
-            match received {
+            match stream.receive().await {
                 Ok(Some(message)) => self.part.entries = message.entries.into(),
                 Ok(None) => self.ended = true,
                 Err(status) => self.resume(&status)?,

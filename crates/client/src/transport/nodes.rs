@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::client::GrpcService;
 use understudy_api::v1::StatusResponse;
 use understudy_api::v1::access_client::AccessClient;
 use understudy_api::v1::backup_client::BackupClient;
@@ -39,7 +41,7 @@ pub(crate) const ANSWER_BYTES_MAX: usize = 256 << 20;
 const RECORDS_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 /// Between two HTTP/2 pings while a request is under way and nothing arrives.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
-/// A ping may wait behind a large value that was sent before it.
+/// Counts only while no byte moves, so a ping may wait longer behind a large value.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection ends when nothing of what was sent is acknowledged for this long.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(1);
@@ -185,7 +187,7 @@ impl Nodes {
         Ok(link)
     }
 
-    /// A connection for one watch at `address`. The watch must hold the result while it lasts.
+    /// A connection for one watch or large answer at `address`. The caller must hold the result while it lasts.
     pub(crate) fn watch_link(&self, address: &str) -> Result<Arc<Link>, EndpointError> {
         let open = || self.new_link(address, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
         self.inner.lock().watch_links.entry(address.to_owned()).or_default().take(open)
@@ -246,7 +248,7 @@ impl Connector {
 }
 
 /// For reading and writing.
-pub(crate) fn kv(link: Link) -> KvClient<Link> {
+pub(crate) fn kv<S: GrpcService<Body, ResponseBody = Body>>(link: S) -> KvClient<S> {
     KvClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 

@@ -35,7 +35,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Progress past the commits of other keys comes sooner, because a client may wait until a subscriber has reached them.
 const MOVED_PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A consumer that takes no message for this long loses the slot.
+/// A consumer that takes no message for this long loses the slot. A large message that is on its way still arrives, and the
+/// consumer continues after it.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,21 +1,19 @@
-//! One stream of a slot, from one primary.
+//! One stream or page of a slot, from one primary.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use http_body_util::BodyExt;
-use parking_lot::Mutex;
-use tokio::time::{Instant, timeout_at};
-use tonic::body::Body;
+use http::uri::PathAndQuery;
+use tonic::client::Grpc;
 use tonic::{Request, Status, Streaming};
-use tower::ServiceExt;
+use understudy_api::codec::Codec;
 use understudy_api::v1;
 use understudy_api::v1::slots_client::SlotsClient;
 
 use crate::call_error::CallError;
 use crate::client::{Client, with_timeout};
 use crate::transport::call::{explain_unknown_call, random_bytes};
+use crate::transport::last_byte::LastByte;
 use crate::transport::link::Link;
 use crate::transport::nodes::ANSWER_BYTES_MAX;
 
@@ -23,6 +21,7 @@ use crate::transport::nodes::ANSWER_BYTES_MAX;
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// What a stream that is not read holds in memory, and what a distant primary can send in one round trip.
 const WINDOW_BYTES: u32 = 8 << 20;
+const COPY_PATH: &str = "/understudy.v1.Slots/CopySlot";
 
 /// The stream of [`Client::consume_once`]. Dropping it releases the slot.
 pub struct ConsumeStream {
@@ -32,33 +31,10 @@ pub struct ConsumeStream {
     last_byte: LastByte,
 }
 
-/// When the last byte was read. Whole messages are no measure, because a large one takes long on a slow connection.
-#[derive(Clone)]
-struct LastByte(Arc<Mutex<Instant>>);
-
-impl LastByte {
-    fn note(&self) {
-        *self.0.lock() = Instant::now();
-    }
-
-    fn deadline(&self) -> Instant {
-        *self.0.lock() + SILENCE_MAX
-    }
-
-    fn observe(self, body: Body) -> Body {
-        Body::new(body.map_frame(move |frame| {
-            self.note();
-            frame
-        }))
-    }
-}
-
 impl ConsumeStream {
     async fn open(link: Link, request: Request<v1::ConsumeRequest>) -> Result<Self, Status> {
         let address = link.address().to_owned();
-        let last_byte = LastByte(Arc::new(Mutex::new(Instant::now())));
-        let observer = last_byte.clone();
-        let link = link.map_response(move |response: http::Response<Body>| response.map(|body| observer.observe(body)));
+        let (link, last_byte) = LastByte::observe(link);
         let mut slots = SlotsClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX);
         let mut messages = slots.consume(request).await.map_err(explain_unknown_call)?.into_inner();
         let start = messages.message().await?.ok_or_else(ended)?;
@@ -77,15 +53,11 @@ impl ConsumeStream {
     /// Every error ends the stream. After [`CallError::Unavailable`], a new stream can continue: the primary has
     /// failed, stepped down or fallen silent, or the login has expired.
     pub async fn next(&mut self) -> Result<v1::ConsumeResponse, CallError> {
-        let status = loop {
-            let deadline = self.last_byte.deadline();
-            match timeout_at(deadline, self.messages.message()).await {
-                Ok(Ok(Some(message))) => return Ok(message),
-                Ok(Ok(None)) => break ended(),
-                Ok(Err(status)) => break status,
-                Err(_) if self.last_byte.deadline() > deadline => {}
-                Err(_) => break Status::unavailable(format!("the primary has sent nothing for {SILENCE_MAX:?}")),
-            }
+        let status = match self.last_byte.wait(SILENCE_MAX, self.messages.message()).await {
+            Ok(Ok(Some(message))) => return Ok(message),
+            Ok(Ok(None)) => ended(),
+            Ok(Err(status)) => status,
+            Err(_) => silent(),
         };
         Err(CallError::of_stream(&self.address, &status))
     }
@@ -108,6 +80,39 @@ impl Client {
         })
         .await
     }
+
+    /// Like [`Client::copy_slot`], for a caller that repeats the call itself. The deadline ends when the page begins to arrive, so a
+    /// large page also crosses a thin link.
+    pub async fn copy_slot_once(&self, request: v1::CopySlotRequest) -> Result<v1::CopySlotResponse, CallError> {
+        let begun = self.query(|primary, left| {
+            // Other calls must not wait behind the page.
+            let link = self.nodes().watch_link(primary.address());
+            let link = link.map_err(|error| Status::invalid_argument(error.to_string()));
+            let request = with_timeout(request.clone(), left);
+            async move {
+                let link = link?;
+                let (observed, last_byte) = LastByte::observe(Link::clone(&link));
+                let mut grpc = Grpc::new(observed).max_decoding_message_size(ANSWER_BYTES_MAX);
+                // A unary call is the same on the wire, but would return only with the whole answer.
+                let answer =
+                    grpc.server_streaming(request, PathAndQuery::from_static(COPY_PATH), Codec::default()).await;
+                Ok((link, last_byte, answer.map_err(explain_unknown_call)?.into_inner()))
+            }
+            .boxed()
+        });
+        let (link, last_byte, mut answer) = begun.await?;
+
+        let page = async {
+            let page = answer.message().await?.ok_or_else(ended)?;
+            answer.trailers().await.map(|_| page)
+        };
+        let page = last_byte.wait(SILENCE_MAX, page).await.map_err(|_| silent()).flatten();
+        page.map_err(|status| CallError::of_stream(link.address(), &status))
+    }
+}
+
+fn silent() -> Status {
+    Status::unavailable(format!("the primary has sent nothing for {SILENCE_MAX:?}"))
 }
 
 fn ended() -> Status {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};
 use understudy_api::v1;
 use understudy_types::Position;
@@ -14,13 +14,14 @@ use crate::error::ClientError;
 use crate::kv::read::ReadPreference;
 use crate::transport::call::{explain_unknown_call, position};
 use crate::transport::classify::{Next, classify, describe};
+use crate::transport::last_byte::LastByte;
 use crate::transport::link::Link;
 use crate::transport::nodes::kv;
 use crate::transport::spread::Wanted;
 
-/// A node sends progress about once a second. After this time without a message, the watch moves to another node.
+/// A node sends progress about once a second. After this time without a byte, the watch moves to another node.
 const SILENCE_MIN: Duration = Duration::from_secs(4);
-/// The time doubles up to this while nodes stay silent, because a large message may take long on a slow connection.
+/// The time doubles up to this while nodes stay silent, because many watches may share a slow connection.
 const SILENCE_MAX: Duration = Duration::from_secs(128);
 /// A stream has no backlog if a message takes this long.
 const DRAINED_WAIT: Duration = Duration::from_millis(100);
@@ -47,6 +48,7 @@ struct Source {
     moves: u64,
     address: String,
     messages: Streaming<v1::WatchResponse>,
+    last_byte: LastByte,
     /// Occupies a place on the connection.
     _link: Arc<Link>,
 }
@@ -83,7 +85,8 @@ impl Follower {
                 None => open(&self.client, &self.request, self.preference).await?.0,
             };
             let asked_at = Instant::now();
-            let status = match timeout(self.silence, source.messages.message()).await {
+            source.last_byte.restart();
+            let status = match source.last_byte.wait(self.silence, source.messages.message()).await {
                 Ok(Ok(Some(message))) => {
                     if message.changes.is_empty() {
                         self.client.look_for_move();
@@ -134,9 +137,10 @@ async fn open(
         let address = address.to_owned();
         let moves = client.moves();
         let attempt = async move {
-            let mut messages = kv(Link::clone(&link)).watch(request).await.map_err(explain_unknown_call)?.into_inner();
+            let (observed, last_byte) = LastByte::observe(Link::clone(&link));
+            let mut messages = kv(observed).watch(request).await.map_err(explain_unknown_call)?.into_inner();
             let first = messages.message().await?.ok_or_else(ended)?;
-            Ok((Source { moves, address, messages, _link: link }, first.position))
+            Ok((Source { moves, address, messages, last_byte, _link: link }, first.position))
         };
         Ok(attempt.boxed())
     };
