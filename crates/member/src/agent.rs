@@ -48,6 +48,7 @@ use understudy_rules::failover::reconcile::reconcile;
 use understudy_rules::fate::Fence;
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::FetchOrder;
+use understudy_rules::health::observation::StreamState;
 use understudy_rules::health::silence::{CHECK_MS, SilenceWatch, is_idle};
 use understudy_rules::health::slow_disk::faster_standbys;
 use understudy_rules::members::cascade::RelayChoice;
@@ -314,7 +315,8 @@ impl Agent {
     fn update_primary(&mut self, engine: &Engine) {
         let (timeout_ms, now_ms) = (self.cluster.settings.primary_timeout_ms, self.table.now_ms());
         let Role::Primary(primary) = &mut self.role else { return };
-        let running = self.health.all_running().count();
+        primary.sync.set_starving(self.health.starving());
+        let running = self.health.all_running().map(|(node, _)| node).collect();
         primary.tenure.update(self.node.confirmer.is_confirmed(), primary.sync.lacks_standbys(), running, now_ms);
         self.attempts.without_standbys = primary.tenure.lacks_standbys(timeout_ms, now_ms).then_some(primary.timeline);
 
@@ -344,7 +346,10 @@ impl Agent {
         standby.serve_others(engine, &self.cluster, &self.node.upstream);
         let now_ms = self.table.now_ms();
         if let Some(relay) = standby.relay {
-            self.relay.check(relay, standby.stream_state(), standby.is_wal_gone(), now_ms);
+            // A stream that delivers nothing counts as none.
+            let starves = self.health.starves(self.node.me.node_id);
+            let stream = if starves { StreamState::Startup } else { standby.stream_state() };
+            self.relay.check(relay, stream, standby.is_wal_gone(), now_ms);
         }
         if !self.tasks.is_busy()
             && (standby.is_interrupted() || standby.relay != self.relay.wanted(&self.cluster, &self.health, now_ms))

@@ -286,6 +286,26 @@ impl NodeView {
         reading::refusal(history, engine.visible().get())
     }
 
+    /// Why this node can neither make writes nor pass them on; `None` also during an ordinary failover.
+    pub fn not_connected(&self) -> Option<String> {
+        if let Some(fence) = self.fence.as_ref().filter(|_| self.is_fenced()) {
+            return Some(fence.describe(self.cluster.system_id));
+        }
+        if !self.can_forward() {
+            return Some(self.no_primary_reason());
+        }
+        self.health.is_cut_off().then(|| "this node reaches no primary that a majority of voters confirms".to_owned())
+    }
+
+    /// A primary that is cut off appends nothing. It could not acknowledge the write, whose outcome would stay unknown.
+    pub fn check_not_cut_off(&self, operation: &str) -> Result<(), RpcError> {
+        if self.primary_of.is_some() && self.health.is_cut_off() {
+            let why = "it is cut off from them and may have been replaced, so this attempt wrote nothing";
+            return Err(RpcError::not_confirmed(operation, why));
+        }
+        Ok(())
+    }
+
     /// Set while this node takes part in the cluster although its data does not open.
     pub fn data_fault(&self) -> Option<&str> {
         let own = self.nodes.get(&self.me).filter(|_| self.engine.is_none() && self.waiting_for.is_none())?;

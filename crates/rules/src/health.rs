@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | [`observation`], [`contact`], [`progress`], [`slow_disk`], [`tenure`] | what a node observes of other nodes, of its own work, and as the primary | every node |
 //! | [`assess`] | which nodes run, and what is wrong with them | every node |
+//! | `starvation` | which standbys receive nothing although WAL is due | every node |
 //! | [`settled`] | whether the others can rely on this node, so that the next one may stop | every node |
 //! | [`silence`] | how long the primary may be silent before it is suspected | every voter |
 
@@ -14,4 +15,5 @@ pub mod progress;
 pub mod settled;
 pub mod silence;
 pub mod slow_disk;
+mod starvation;
 pub mod tenure;

@@ -11,7 +11,7 @@ use understudy_types::{DurabilityLevel, Lsn, WatchExt, millis};
 
 use super::{Primary, async_lag};
 
-/// The time that standbys need to connect after a promotion.
+/// The time that standbys need to connect after a promotion. Distant ones may need longer, and writes really wait meanwhile.
 const STANDBYS_CONNECT_WITHIN: Duration = Duration::from_secs(2);
 
 /// At most `limit` commits are listed, the oldest first.

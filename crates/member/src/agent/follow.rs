@@ -26,7 +26,7 @@ use understudy_types::{Lsn, WatchExt, WatchReceiverExt, run_blocking};
 
 use crate::node::NodeHandles;
 
-/// A standby without a stream reads the archive after this time.
+/// A standby without a stream reads the archive after this time. A slow stream is still a stream.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(20);
 /// A standby returns to the stream if the archive sends nothing for this time.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -168,6 +168,7 @@ impl Agent {
             needed_from: self.repair.needs_wal_from(),
             // The horizon that ends a scan on a delayed standby is in the WAL already.
             scans_from: engine.held_history().filter(|_| !self.cluster.is_delayed(self.node.me.node_id)),
+            received_bytes: Some(self.role.standby().map_or(0, Standby::received_bytes)),
             padding: if self.cluster.sync.mode == SyncMode::Async {
                 engine.recent_padding()
             } else {

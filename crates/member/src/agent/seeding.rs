@@ -44,12 +44,12 @@ use crate::directory::reseed::Order;
 use crate::directory::seed_wait::SeedWait;
 use crate::node::NodeHandles;
 
-/// An attempt fails after the source has sent nothing for this time.
+/// An attempt fails after the source has sent no byte for this time, which is four of the longest round trips.
 const SOURCE_TIMEOUT_MS: u64 = 10_000;
 /// After this many attempts that had all files and still failed, an incomplete copy of the older WAL is accepted. Each attempt
 /// copies it anew, so a bad connection would otherwise keep the node out of service.
 const LATE_FAILURES_MAX: u32 = 3;
-/// How long WAL is kept for a node after its last beat.
+/// How long WAL is kept for a node after its last beat. Beats have their own connection, and distance does not spread them.
 pub(super) const WAL_HOLD_TIMEOUT: Duration = Duration::from_secs(10);
 const MINUTE_MS: u64 = 60_000;
 

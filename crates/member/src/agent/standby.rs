@@ -62,6 +62,10 @@ impl Standby {
         self.status.with(|status| status.state)
     }
 
+    pub fn received_bytes(&self) -> u64 {
+        self.status.with(|status| status.received_bytes)
+    }
+
     /// The state of the walreceiver, for display.
     pub fn receiver_status(&self, me: NodeId, cluster: &ClusterState) -> v1::ReceiverStatus {
         let (status, sender) = (self.status.get(), self.relay.unwrap_or(self.following.primary));

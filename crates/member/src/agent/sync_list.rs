@@ -174,6 +174,11 @@ impl SyncListHandle {
         self.handle(|manager| manager.handle_emptied(node));
     }
 
+    /// See [`SyncManager::handle_starving`].
+    pub fn set_starving(&self, standbys: impl Iterator<Item = (NodeId, Lsn)>) {
+        self.handle(|manager| manager.handle_starving(standbys));
+    }
+
     pub fn status(&self) -> SyncStatus {
         self.lock().status()
     }

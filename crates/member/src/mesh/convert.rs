@@ -99,6 +99,7 @@ fn wal_to_wire(wal: &WalReport) -> internal::WalReport {
         safe_lsn: wal.safe_lsn.get(),
         needed_from: wal.needed_from.map(Lsn::get),
         scans_from: wal.scans_from.map(Lsn::get),
+        received_bytes: wal.received_bytes,
         padding: wal
             .padding
             .runs()
@@ -115,6 +116,7 @@ fn wal_from_wire(wal: internal::WalReport) -> WalReport {
         safe_lsn: Lsn::new(wal.safe_lsn),
         needed_from: wal.needed_from.map(Lsn::new),
         scans_from: wal.scans_from.map(Lsn::new),
+        received_bytes: wal.received_bytes,
         padding: wal.padding.into_iter().map(|run| Lsn::new(run.start_lsn)..Lsn::new(run.end_lsn)).collect(),
     }
 }

@@ -12,17 +12,20 @@ mod handicap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use understudy_types::NodeId;
+use understudy_types::{Lsn, NodeId};
 
 pub use self::handicap::{Effects, Handicap};
 use crate::failover::election::Reports;
 use crate::health::observation::{Inbound, NodeReport, Observations, Observed, StreamState};
 use crate::health::silence::timeout_ms_min;
+use crate::health::starvation::Starvation;
 use crate::health::tenure::connect_ms;
 use crate::state::{ClusterState, majority};
 
 /// How long a node that has started or returned may need until all others are connected to it, in milliseconds.
 const SETTLING_MS: u64 = 2_000;
+/// A node is cut off after this time without a confirmed primary, or after `primary_timeout` if that is longer. A failover takes less.
+const CUT_OFF_MS_MIN: u64 = 5_000;
 
 /// Whether a node runs, as far as the observing node can tell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,11 +78,6 @@ impl Health {
         self.runs() && self.gravest(|effects| effects.no_wal).is_none() && !self.report.health.space.refuses_wal
     }
 
-    /// Whether its own state explains that it acknowledges no commits.
-    fn is_unready(&self) -> bool {
-        !self.takes_wal() || self.report.stream_state == StreamState::Catchup
-    }
-
     /// Whether elections ignore its WAL, so that starting the node was not enough.
     pub fn has_uncounted_wal(&self) -> bool {
         self.has(Handicap::Damaged) || self.has(Handicap::OutOfService)
@@ -88,6 +86,31 @@ impl Health {
     /// Whether it would accept writes if it was promoted.
     pub fn is_sound(&self) -> bool {
         self.runs() && !self.handicaps.iter().any(|handicap| handicap.hinders())
+    }
+}
+
+/// Whether the observing node is, or reaches, a primary that a majority confirms.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum PrimaryContact {
+    #[default]
+    Unknown,
+    Present,
+    Missing {
+        since_ms: u64,
+    },
+    CutOff,
+}
+
+impl PrimaryContact {
+    fn next(self, is_present: bool, limit_ms: u64, now_ms: u64) -> Self {
+        if is_present {
+            return Self::Present;
+        }
+        match self {
+            Self::Present => Self::Missing { since_ms: now_ms },
+            Self::Missing { since_ms } if now_ms.saturating_sub(since_ms) < limit_ms => self,
+            Self::Unknown | Self::Missing { .. } | Self::CutOff => Self::CutOff,
+        }
     }
 }
 
@@ -103,6 +126,8 @@ pub struct Assessment {
     nodes: BTreeMap<NodeId, Health>,
     /// When nodes were last unready, unknown, or under other rules for the sync list, if that is recent.
     unready_at_ms: BTreeMap<NodeId, u64>,
+    starvation: Starvation,
+    primary_contact: PrimaryContact,
     /// What [`Self::next`] compares the rules with.
     state: Option<Arc<ClusterState>>,
 }
@@ -116,8 +141,7 @@ pub fn assess(state: &ClusterState, observations: &Observations, now_ms: u64) ->
         raft_leader: observations.nodes.get(&me).and_then(|seen| seen.report.peers.raft_leader),
         phase_ms: now_ms.saturating_sub(observations.phase_since_ms),
         nodes: observations.nodes.iter().map(by_itself).collect(),
-        unready_at_ms: BTreeMap::new(),
-        state: None,
+        ..Assessment::default()
     };
     for node in observations.nodes.keys() {
         let by_others = [
@@ -170,23 +194,60 @@ impl Assessment {
     /// The observing node's next assessment: [`assess`], with what it remembers of this one.
     #[must_use]
     pub fn next(&self, state: &Arc<ClusterState>, observations: &Observations, now_ms: u64) -> Self {
-        let next = assess(state, observations, now_ms);
+        let mut next = assess(state, observations, now_ms);
+        if let Some((_, primary)) = next.open_primary(state) {
+            next.starvation = self.starvation.next(&state.settings, primary, &next.nodes, now_ms);
+        }
+        let limit_ms = state.settings.primary_timeout_ms.max(CUT_OFF_MS_MIN);
+        next.primary_contact = self.primary_contact.next(next.reaches_confirmed_primary(state), limit_ms, now_ms);
+
         let has_same_rules = self.state.as_ref().is_some_and(|old| {
             Arc::ptr_eq(old, state)
                 || (old.sync == state.sync && old.settings == state.settings && old.members == state.members)
         });
         let recent = |(node, health): (&NodeId, &Health)| {
-            let is_steady = has_same_rules && self.nodes.contains_key(node) && !health.is_unready();
+            let is_steady = has_same_rules && self.nodes.contains_key(node) && !next.is_unready(*node, health);
             let at_ms = if is_steady { *self.unready_at_ms.get(node)? } else { now_ms };
             (now_ms.saturating_sub(at_ms) < connect_ms(state.settings.primary_timeout_ms)).then_some((*node, at_ms))
         };
         Self { unready_at_ms: next.nodes.iter().filter_map(recent).collect(), state: Some(Arc::clone(state)), ..next }
     }
 
+    /// The primary, if it runs and has opened its timeline.
+    fn open_primary(&self, state: &ClusterState) -> Option<(NodeId, &NodeReport)> {
+        let node = state.primary()?.node;
+        let report = &*self.running(node)?.report;
+        report.has_opened(state.timeline()).then_some((node, report))
+    }
+
+    fn reaches_confirmed_primary(&self, state: &ClusterState) -> bool {
+        let is_lost = |node| self.of(self.me).is_some_and(|own| own.report.peers.lost.contains(&node));
+        self.open_primary(state).is_some_and(|(node, report)| report.confirmed && !is_lost(node))
+    }
+
+    /// Whether the observing node has neither been nor reached a confirmed primary since its start, or for longer than a failover takes.
+    pub fn is_cut_off(&self) -> bool {
+        self.primary_contact == PrimaryContact::CutOff
+    }
+
+    /// The standbys that have received nothing for `wal_sender_timeout` although WAL is due, each with the end of its WAL.
+    pub fn starving(&self) -> impl Iterator<Item = (NodeId, Lsn)> {
+        self.starvation.starving()
+    }
+
+    pub fn starves(&self, node: NodeId) -> bool {
+        self.starving().any(|(starving, _)| starving == node)
+    }
+
+    /// Whether the node's own state explains that it acknowledges no commits.
+    fn is_unready(&self, node: NodeId, health: &Health) -> bool {
+        !health.takes_wal() || (health.report.stream_state == StreamState::Catchup && !self.starves(node))
+    }
+
     /// Whether `node` has been able to acknowledge commits for so long that it has had time to connect to the primary, and the
     /// primary has had time to report that.
     pub fn is_ready_standby(&self, node: NodeId) -> bool {
-        let is_ready = |health: &Health| health.is_responsive && !health.is_unready();
+        let is_ready = |health: &Health| health.is_responsive && !self.is_unready(node, health);
         self.of(node).is_some_and(is_ready) && !self.unready_at_ms.contains_key(&node)
     }
 

@@ -139,6 +139,9 @@ pub struct WalReport {
     pub scans_from: Option<Lsn>,
     /// On the timeline of `end`. Only a primary in mode `async` reports any.
     pub padding: RecentPadding,
+    /// Rises while WAL arrives, also within a record, and may begin again at zero. `None` while the data is not open, and from
+    /// older releases.
+    pub received_bytes: Option<u64>,
 }
 
 /// Which other nodes a node hears and reaches.

@@ -9,7 +9,8 @@ use crate::health::assess::Assessment;
 use crate::health::observation::{NodeRole, StreamState};
 use crate::state::ClusterState;
 
-/// A relay has failed if it reports that it works, but there is no stream from it for this long, in milliseconds.
+/// A relay has failed if it reports that it works, but there is no stream from it for this long, in milliseconds. A relay is meant to be near,
+/// and the standby only turns to the primary then.
 const CONNECT_MS_MAX: u64 = 3_000;
 /// How long a standby streams from the primary after that.
 const RETRY_MS: u64 = 30_000;

@@ -53,7 +53,8 @@
 //! **Which standbys are wanted.** A standby joins the list only if it streams and has acknowledged on this connection,
 //! is undamaged, holds data, matches the setting, and is not `no_sync`, neither by its tag nor by its report. (A node
 //! that was restarted with `no_sync` is removed because of its report, and its tag is changed afterwards.) It stays on
-//! the list while it is connected, even in catchup after a reconnect. A standby that was listed by the promotion has
+//! the list while it is connected, even in catchup after a reconnect, unless it starves.
+//! A standby that was listed by the promotion has
 //! until [`SyncManager::handle_grace_over`] to connect; otherwise every failover would begin with an empty list. See
 //! `wanted` for the modes, and `standbys` for which acknowledgements count.
 //!
@@ -94,6 +95,8 @@ pub struct SyncManager {
     is_grace_over: bool,
     /// See [`SyncManager::handle_emptied`].
     emptied: BTreeSet<NodeId>,
+    /// See [`SyncManager::handle_starving`].
+    starving: BTreeSet<NodeId>,
     /// The wanted list, if it differs from the applied one and no proposal is outstanding.
     prepared: Option<SyncList>,
     outstanding: Option<Proposal>,
@@ -123,6 +126,7 @@ impl SyncManager {
             standbys: Standbys::default(),
             is_grace_over: false,
             emptied: BTreeSet::new(),
+            starving: BTreeSet::new(),
             prepared: None,
             outstanding: None,
             rules: Vec::new(),
@@ -183,6 +187,17 @@ impl SyncManager {
         }
     }
 
+    /// These standbys receive no WAL after the given ends, so they count as disconnected. A later acknowledgement overrules that,
+    /// because the finding comes from heartbeats, which may be old.
+    pub fn handle_starving(&mut self, standbys: impl IntoIterator<Item = (NodeId, Lsn)>) {
+        let is_current = |(node, end): &(NodeId, Lsn)| self.standbys.get(*node).is_none_or(|it| it.ack.write <= *end);
+        let starving = standbys.into_iter().filter(is_current).map(|(node, _)| node).collect();
+        if self.starving != starving {
+            self.starving = starving;
+            self.replan();
+        }
+    }
+
     /// Ends the time to connect after a promotion: from now on, a listed standby that never connected is disconnected.
     ///
     /// The caller calls this once, `primary_timeout` after the timeline was opened.
@@ -217,8 +232,7 @@ impl SyncManager {
 
     /// The nodes that a commit at `level` that ends at `lsn` waits for.
     pub fn waits_for(&self, level: DurabilityLevel, lsn: Lsn) -> WaitsFor {
-        let connected = |node| self.standbys.get(node).is_some_and(|standby| standby.connection.is_some());
-        waits_for(level, lsn, self.local_flush, &self.rules, self.standbys.positions(), connected)
+        waits_for(level, lsn, self.local_flush, &self.rules, self.standbys.positions(), |node| self.is_connected(node))
     }
 
     /// The command to propose to Raft, if the list can be changed now.
@@ -321,10 +335,14 @@ impl SyncManager {
             return None;
         }
         let is_streaming = standby.is_some_and(Standby::is_streaming);
-        let is_connected = standby.is_some_and(|standby| standby.connection.is_some());
-        let present = is_streaming || (listed && (is_connected || self.is_awaited(node)));
+        let present = (self.is_connected(node) && (is_streaming || listed)) || (listed && self.is_awaited(node));
         let may_return = listed && !self.emptied.contains(&node);
         (present || may_return).then_some(Nominee { node, priority, listed, present })
+    }
+
+    /// Whether the standby has a connection that delivers WAL.
+    fn is_connected(&self, node: NodeId) -> bool {
+        self.standbys.get(node).is_some_and(|standby| standby.connection.is_some()) && !self.starving.contains(&node)
     }
 
     /// Whether a standby that the promotion listed may still connect for the first time.

@@ -42,7 +42,7 @@ impl SyncManager {
     /// assumes that it works as long as any standby is connected.
     pub fn async_lag_standbys(&self) -> BTreeSet<NodeId> {
         let Some((_, rule)) = &self.applied.async_lag else { return BTreeSet::new() };
-        let is_connected = |node: &NodeId| self.standbys.get(*node).is_some_and(|standby| standby.connection.is_some());
+        let is_connected = |node: &NodeId| self.is_connected(*node);
         let has_relay = self.applied.candidates.keys().any(is_connected);
         let streams = |node: &NodeId| is_connected(node) || (has_relay && self.applied.cascaded.contains(node));
         rule.members.iter().copied().filter(streams).collect()

@@ -105,7 +105,7 @@ impl SyncManager {
     }
 
     fn connected_of(&self, members: &BTreeSet<NodeId>) -> u32 {
-        let connected = |node: &&NodeId| self.standbys.get(**node).is_some_and(|standby| standby.connection.is_some());
+        let connected = |node: &&NodeId| self.is_connected(**node);
         u32::try_from(members.iter().filter(connected).count()).unwrap_or(u32::MAX)
     }
 }

@@ -1,6 +1,7 @@
 //! A primary from which too few standbys stream.
 
 use super::*;
+use crate::sync::{AckPosition, ConnectionId, SyncManager};
 
 #[test]
 fn a_primary_from_which_standbys_cannot_stream_is_replaced_if_they_are_enough_without_it() {
@@ -102,4 +103,80 @@ fn a_primary_has_time_to_follow_new_rules_for_the_sync_list() {
     assert_time_to_connect(&with(|state| state.settings.synchronous_standby_names = "ANY 2 (*)".to_owned()));
     assert_time_to_connect(&with(|state| state.sync.acks = 2));
     assert_time_to_connect(&with(|state| state.members.values_mut().for_each(|member| member.tags.no_sync = true)));
+}
+
+/// The assessments of a minute, one for each second, in which `at` gives the world.
+fn minute(at: impl Fn(u64) -> World) -> Vec<Assessment> {
+    let mut nodes = Assessment::default();
+    let step = |second| {
+        let mut world = at(second);
+        world.seen.nodes.values_mut().for_each(|seen| seen.heard_at_ms += second * 1_000 + 10);
+        nodes = nodes.next(&Arc::new(world.state), &world.seen, NOW_MS + second * 1_000);
+        nodes.clone()
+    };
+    (0..60).map(step).collect()
+}
+
+/// Both standbys have a stream, and lack one record.
+fn behind(received_bytes: Option<u64>) -> World {
+    let catches_up = |standby: &mut NodeReport| {
+        standby.stream_state = StreamState::Catchup;
+        standby.wal.received_bytes = received_bytes;
+    };
+    let world = waiting_for_standbys().report(1, |n1| n1.wal.end.lsn = n1.wal.end.lsn.advance(1 << 20));
+    world.report(2, catches_up).report(3, catches_up)
+}
+
+#[test]
+fn standbys_that_connect_and_receive_nothing_get_another_primary() {
+    let state = waiting_for_standbys().state;
+    let elects =
+        |nodes: &Assessment| matches!(plan(&state, nodes, NOW_MS, 0).command, Some(Command::BeginElection { .. }));
+    let failover = |at: fn(u64) -> World| minute(at).iter().position(elects);
+    assert_eq!(failover(|_| behind(Some(0))), Some(7));
+    assert_eq!(failover(|second| behind(Some(second / 4))), None, "the link is only slow");
+    assert_eq!(failover(|_| behind(None)), None, "older releases do not tell");
+}
+
+#[test]
+fn each_standby_starves_by_itself() {
+    let starves = |at: fn(u64) -> World| minute(at).iter().position(|nodes| nodes.starves(id(2)));
+    assert_eq!(starves(|second| behind(Some(0)).report(3, |n3| n3.wal.received_bytes = Some(second))), Some(5));
+    assert_eq!(starves(|second| behind((second % 2 == 1).then_some(0))), Some(7), "it restarts again and again");
+    assert_eq!(starves(|_| world().report(2, |n2| n2.wal.received_bytes = Some(0))), None, "nothing is due");
+    assert_eq!(starves(|_| behind(Some(0)).report(2, |n2| n2.wal.flush_lsn = Lsn::INVALID)), None, "its disk is slow");
+    assert_eq!(starves(|second| behind(Some(0)).seen(2, |n2| n2.heard_at_ms -= second * 1_000)), None, "no news");
+}
+
+#[test]
+fn a_node_is_cut_off_after_longer_than_a_failover_and_until_its_first_contact() {
+    let unconfirmed = world().report(1, |n1| n1.confirmed = false);
+    let mut itself = unconfirmed.clone();
+    itself.seen.me = id(1);
+
+    for apart in [itself, unconfirmed, world().without(1), world().report(3, |me| me.peers.lost = ids(&[1]))] {
+        let nodes = minute(|second| if matches!(second, 0 | 10..14 | 20..27) { apart.clone() } else { world() });
+        let cut_off: Vec<usize> = (0..60).filter(|second| nodes[*second].is_cut_off()).collect();
+        assert_eq!(cut_off, [0, 25, 26]);
+    }
+}
+
+#[test]
+fn a_starving_standby_counts_as_disconnected_until_it_acknowledges_more() {
+    let end = Lsn::new(500);
+    let ack = |lsn| AckPosition { write: lsn, flush: lsn, apply: lsn };
+    let mut manager = SyncManager::new(id(1), TimelineId::FIRST, end, &world().state);
+    for node in [2, 3] {
+        manager.handle_connected(ConnectionId::new(node), id(node), Incarnation::new(1), 0);
+        manager.handle_ack(ConnectionId::new(node), ack(end));
+    }
+
+    manager.handle_starving([(id(2), end), (id(3), end)]);
+    assert!(manager.lacks_standbys());
+    assert!(manager.prepares_to_go_alone());
+
+    manager.handle_ack(ConnectionId::new(3), ack(end.advance(1)));
+    manager.handle_starving([(id(2), end), (id(3), end)]);
+    assert!(!manager.lacks_standbys());
+    assert_eq!(manager.status().wanted.members, ids(&[3]));
 }
