@@ -236,6 +236,10 @@ impl Database {
             if parts.iter().all(|part| part.result.is_some()) {
                 return;
             }
+            // This node would not learn of the next primary, so the caller should go elsewhere.
+            if let Err(cut_off) = self.view().check_not_cut_off(OPERATION) {
+                break Some(cut_off);
+            }
 
             let mut until = deadline;
             if route != Route::None {

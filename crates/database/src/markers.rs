@@ -20,6 +20,7 @@ impl Database {
         const OPERATION: &str = "a restore point";
         self.guard.authorize(caller, OPERATION, Need::Admin, For::Primary)?;
         let (engine, _) = self.reads.primary(OPERATION)?;
+        self.view().check_not_cut_off(OPERATION)?;
         self.check_version(OPERATION, Feature::RestorePoints)?;
         engine.restore_point(name, deadline).await.map_err(|error| self.marker_error(OPERATION, error))
     }
@@ -30,6 +31,7 @@ impl Database {
         const OPERATION: &str = "the switch to a new WAL segment";
         self.guard.authorize(caller, OPERATION, Need::Admin, For::Primary)?;
         let (engine, _) = self.reads.primary(OPERATION)?;
+        self.view().check_not_cut_off(OPERATION)?;
         self.check_version(OPERATION, Feature::Archive)?;
         let switching = async {
             if let Some(next) = engine.switch_segment(deadline).await? {

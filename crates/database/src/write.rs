@@ -145,6 +145,7 @@ impl Database {
             list.granted = self.guard.admit_batch(&view, caller, requests)?;
             view.check_fence(COMMIT)?;
             primary.ok_or_else(|| view.refusal(COMMIT))?;
+            view.check_not_cut_off(COMMIT)?;
         }
 
         let mut pending = PerWrite::with_capacity(requests.len());
@@ -184,6 +185,7 @@ impl Database {
 
         view.check_fence(operation_of(action))?;
         let (engine, timeline) = primary.ok_or_else(|| view.refusal(operation_of(action)))?;
+        view.check_not_cut_off(operation_of(action))?;
         if !matches!(action, Action::Commit(_)) {
             self.check_version(operation_of(action), Feature::Transactions)?;
         }

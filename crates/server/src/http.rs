@@ -76,6 +76,7 @@ impl HttpPort {
             .route("/health", probe_route(Probe::Health))
             .route("/readiness", probe_route(Probe::Readiness))
             .route("/settled", probe_route(Probe::Settled))
+            .route("/connected", probe_route(Probe::Connected))
             .route("/primary", probe_route(Probe::Primary))
             .route("/leader", probe_route(Probe::Primary))
             .route("/read-write", probe_route(Probe::Primary))

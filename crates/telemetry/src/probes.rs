@@ -24,6 +24,8 @@ pub enum Probe {
     Replica { lag_bytes_max: Option<u64> },
     /// The node answers reads, as the primary or as a standby that is at most this far behind.
     ReadOnly { lag_bytes_max: Option<u64> },
+    /// The node answers reads, and is not cut off from the primary or the majority.
+    Connected,
 }
 
 /// The state of the node that probes depend on.
@@ -38,6 +40,8 @@ pub struct Condition {
     pub not_ready: Option<String>,
     /// See [`NodeView::not_settled`].
     pub not_settled: Option<String>,
+    /// See [`NodeView::not_connected`].
+    pub not_connected: Option<String>,
     /// Why this node would not accept a write now; `None` if it would.
     pub not_writable: Option<String>,
     /// How far the data is behind the end of the primary's WAL; `None` if the primary is unreachable.
@@ -63,6 +67,7 @@ impl Condition {
             not_ready: view.not_readable(&upstream.history_watch().get(), hot_standby),
             not_open: view.not_open(),
             not_settled: view.not_settled(),
+            not_connected: view.not_connected(),
             not_writable,
             lag_bytes: lag_bytes(view),
         }
@@ -74,6 +79,9 @@ impl Condition {
             Probe::Health => self.not_open.clone(),
             Probe::Readiness => self.not_ready.clone(),
             Probe::Settled => self.not_settled.clone(),
+            Probe::Connected => {
+                self.refusal(Probe::ReadOnly { lag_bytes_max: None }).or_else(|| self.not_connected.clone())
+            }
             Probe::Primary => self.not_writable.clone(),
             Probe::Replica { .. } if self.is_primary => Some("this node is the primary".to_owned()),
             Probe::ReadOnly { .. } if self.is_primary => self.not_ready.clone(),
@@ -161,6 +169,7 @@ mod tests {
             not_open: None,
             not_ready: None,
             not_settled: None,
+            not_connected: None,
             not_writable,
             lag_bytes,
         }
@@ -185,6 +194,16 @@ mod tests {
         assert_eq!(successes(&delayed), [true, true, false, false, false]);
         let out = Condition { not_ready: Some("it stays out".to_owned()), ..standby(Some(0)) };
         assert_eq!(successes(&out), [true, false, false, false, false]);
+    }
+
+    #[test]
+    fn a_node_that_is_cut_off_fails_only_the_probe_for_that() {
+        assert_eq!(standby(None).refusal(Probe::Connected), None);
+        assert!(Condition { is_delayed: true, ..standby(None) }.refusal(Probe::Connected).is_some());
+
+        let cut_off = Condition { not_connected: Some("cut off".to_owned()), ..standby(None) };
+        assert_eq!(cut_off.refusal(Probe::Connected).as_deref(), Some("cut off"));
+        assert_eq!(successes(&cut_off), successes(&standby(None)));
     }
 
     #[test]

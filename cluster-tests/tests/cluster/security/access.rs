@@ -39,7 +39,7 @@ const CATALOG: &str = "xx---?x";
 const REPLICATION: &str = "-x---?x";
 const ADMIN: &str = "-----?x";
 
-const PATHS: [(&str, &str); 14] = [
+const PATHS: [(&str, &str); 15] = [
     ("/", ANYBODY),
     ("/console", ANYBODY),
     ("/console/", ANYBODY),
@@ -49,6 +49,7 @@ const PATHS: [(&str, &str); 14] = [
     ("/health", ANYBODY),
     ("/readiness", ANYBODY),
     ("/settled", ANYBODY),
+    ("/connected", ANYBODY),
     ("/primary", ANYBODY),
     ("/leader", ANYBODY),
     ("/read-write", ANYBODY),

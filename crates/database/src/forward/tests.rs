@@ -67,6 +67,24 @@ async fn the_first_request_after_the_start_finds_its_route() {
 }
 
 #[tokio::test]
+async fn a_primary_that_is_cut_off_refuses_at_once_and_appends_nothing() {
+    let node = Node::primary();
+    let mut view = NodeView { primary_of: Some(TimelineId::FIRST), ..NodeView::clone(&node.parts().view.get()) };
+    view.health = Arc::new(view.health.next(&view.cluster, &Default::default(), 0));
+    let (_views, view) = tokio::sync::watch::channel(Arc::new(view));
+    let database = lone_database(ReadParts { view, ..node.parts() });
+    let requests = [put("k")];
+
+    for forwarding in [Forwarding::Never, Forwarding::Always] {
+        for grouping in [Grouping::Independent, Grouping::Batch] {
+            let write = database.write(Origin { caller: &Caller::Server, forwarding }, &requests, grouping, deadline());
+            let results = futures::FutureExt::now_or_never(write).expect("no wait");
+            assert_eq!(results.and_then(|mut results| results.remove(0)).unwrap_err().reason, Reason::NotConfirmed);
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_stop_ends_the_wait_for_a_primary_and_refuses_a_batch_as_a_whole() {
     let node = Node::standby();
     let database = node.database();

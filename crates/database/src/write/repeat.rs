@@ -49,6 +49,7 @@ impl Database {
     pub(crate) fn submit_again(&self, caller: &Caller, admitted: &mut AdmittedWrite) -> Result<(), RpcError> {
         let (engine, timeline) = self.reads.primary(operation_of(&admitted.write.action))?;
         let (author, _) = self.guard.authorize_write(&self.view(), caller, &admitted.write.action)?;
+        self.view().check_not_cut_off(operation_of(&admitted.write.action))?;
 
         admitted.write.author = author;
         admitted.timeline = timeline;

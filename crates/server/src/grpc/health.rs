@@ -1,6 +1,7 @@
 //! The gRPC health service (`grpc.health.v1`), for load balancers and orchestrators. It reports the services `""`,
-//! `kv.read`, `kv.write`, `replication` and `settled`.
+//! `kv.read`, `kv.write`, `kv.connected`, `replication` and `settled`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,10 +24,14 @@ const PROCESS: &str = "";
 const KV_READ: &str = "kv.read";
 /// Serving while this node is a confirmed primary, and is not fenced. Forwarding does not change it.
 const KV_WRITE: &str = "kv.write";
+/// Like [`KV_READ`], unless this node is cut off from the primary or the majority.
+const KV_CONNECTED: &str = "kv.connected";
 /// Serving while standbys can stream from this node.
 const REPLICATION: &str = "replication";
 /// Serving while this node has caught up, and a majority reaches it.
 const SETTLED: &str = "settled";
+/// The services that depend on the state of the node.
+const SERVICES: [&str; 5] = [KV_READ, KV_WRITE, KV_CONNECTED, REPLICATION, SETTLED];
 
 /// Sets the reported states. Clones share them.
 #[derive(Clone)]
@@ -40,8 +45,9 @@ impl Health {
         let (reporter, service) = tonic_health::server::health_reporter();
         let health = Self { reporter };
         health.set(PROCESS, true).await;
-        health.set_roles(false, false, false).await;
-        health.set(SETTLED, false).await;
+        for service in SERVICES {
+            health.set(service, false).await;
+        }
         (health, service)
     }
 
@@ -58,22 +64,24 @@ impl Health {
         database: Arc<Database>,
         stop: CancellationToken,
     ) {
-        let mut reported = (false, false, false);
-        let mut was_settled = false;
+        let mut reported = BTreeMap::from(SERVICES.map(|service| (service, false)));
         loop {
             let now = view.get_and_update();
             let reads = database.not_readable().is_none() && !now.is_delayed();
             let is_primary = now.primary_of.is_some() && confirmer.is_confirmed();
-            let role = (reads, is_primary && now.fence.is_none(), is_primary);
-            if role != reported {
-                self.set_roles(role.0, role.1, role.2).await;
-                reported = role;
+            let states = [
+                (KV_READ, reads),
+                (KV_WRITE, is_primary && now.fence.is_none()),
+                (KV_CONNECTED, reads && now.not_connected().is_none()),
+                (REPLICATION, is_primary),
+                (SETTLED, now.not_settled().is_none()),
+            ];
+            for (service, serving) in states {
+                if reported.insert(service, serving) != Some(serving) {
+                    self.set(service, serving).await;
+                }
             }
-            let is_settled = now.not_settled().is_none();
-            if is_settled != was_settled {
-                self.set(SETTLED, is_settled).await;
-                was_settled = is_settled;
-            }
+
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = view.changed() => {}
@@ -82,19 +90,11 @@ impl Health {
         }
     }
 
-    async fn set_roles(&self, readable: bool, writable: bool, is_primary: bool) {
-        self.set(KV_READ, readable).await;
-        self.set(KV_WRITE, writable).await;
-        self.set(REPLICATION, is_primary).await;
-    }
-
     /// Reports that the process is stopping, and ends the calls that watch it.
     pub async fn stopping(&self) {
-        self.set_roles(false, false, false).await;
-        self.set(SETTLED, false).await;
-        self.set(PROCESS, false).await;
         let mut reporter = self.reporter.clone();
-        for service in [PROCESS, KV_READ, KV_WRITE, REPLICATION, SETTLED] {
+        for service in SERVICES.into_iter().chain([PROCESS]) {
+            self.set(service, false).await;
             reporter.clear_service_status(service).await;
         }
     }
