@@ -264,8 +264,9 @@ impl Agent {
             }
             self.update_primary(engine);
             self.update_standby(engine);
-            // A fetch ends with its election, or when its order is replaced.
-            self.tasks.cancel_fetch_unless(self.orders.fetch);
+            let election =
+                self.cluster.election.as_ref().map(|it| it.timeline.max(self.table.highest_seal(&self.cluster)));
+            self.tasks.cancel_outdated_fetch(election, self.orders.fetch);
             self.repair.hold_wal_for_others(engine, &self.cluster, &self.table);
             self.keep_wal_for_members(engine);
             self.update_archive(engine);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use understudy_rules::health::observation::FetchOrder;
+use understudy_types::TimelineId;
 
 use super::done::Done;
 
@@ -43,9 +44,11 @@ impl Tasks {
         cancel
     }
 
-    /// Cancels a running fetch unless `wanted` is its order.
-    pub fn cancel_fetch_unless(&self, wanted: Option<FetchOrder>) {
-        if let Some(action) = self.action.as_ref().filter(|action| action.order.is_some() && action.order != wanted) {
+    /// Cancels a running fetch unless its election is the open one, and no other order has come. A missing order is no reason: a fetch
+    /// that fills a thin link may delay heartbeats or Raft, and would lose its unfinished record each time.
+    pub fn cancel_outdated_fetch(&self, election: Option<TimelineId>, newest: Option<FetchOrder>) {
+        let is_outdated = |order: FetchOrder| election != Some(order.election) || newest.is_some_and(|it| it != order);
+        if let Some(action) = self.action.as_ref().filter(|action| action.order.is_some_and(is_outdated)) {
             action.cancel.cancel();
         }
     }
@@ -77,5 +80,30 @@ impl Tasks {
             self.action = None;
         }
         done
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::{Lsn, NodeId};
+
+    use super::*;
+
+    #[test]
+    fn a_fetch_outlasts_a_missing_order_but_not_another_one_or_its_election() {
+        let open = TimelineId::new(2);
+        let order = FetchOrder { election: open, winner: NodeId::new(1), source: NodeId::new(2), until: Lsn::new(9) };
+        let is_cancelled = |election, newest| {
+            let mut tasks = Tasks::new();
+            let cancel = tasks.begin(Some(order));
+            tasks.cancel_outdated_fetch(election, newest);
+            cancel.is_cancelled()
+        };
+
+        assert!(!is_cancelled(Some(open), Some(order)));
+        assert!(!is_cancelled(Some(open), None));
+        assert!(is_cancelled(Some(open), Some(FetchOrder { source: NodeId::new(3), ..order })));
+        assert!(is_cancelled(Some(open.next()), None));
+        assert!(is_cancelled(None, Some(order)));
     }
 }
