@@ -204,3 +204,37 @@ async fn a_switchover_that_meets_a_failover_does_not_move_the_primary_again() ->
     ensure!(cluster.view().await.timeline() == timeline.next(), "the primary has moved twice");
     cluster.finish().await
 }
+
+mod long {
+    use cluster_tests::network::{Delay, Network};
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs root"]
+    async fn ten_switchovers_reach_their_targets_at_a_round_trip_of_300_ms() -> Result<()> {
+        let network = Network::for_test(&["n1", "n2", "n3"])?;
+        network.start_relays()?;
+        let mut options = Options::default().network(&network);
+        options.arguments.extend(["--primary-timeout", "1500ms"].map(str::to_owned));
+        let scenario = Scenario::start_with(&options).await?;
+        let mut primary = scenario.cluster.wait_settled().await?;
+        let operator = client(&scenario.cluster).await?;
+        let writer = client(&scenario.cluster).await?;
+        network.set_delay(Delay { each_way: Duration::from_millis(150), jitter: Duration::ZERO });
+
+        for round in 0..10 {
+            let mut standbys = scenario.cluster.names().into_iter().filter(|name| *name != primary);
+            let next = standbys.nth(round / 2 % 2).context("two standbys")?;
+            let done = operator.switchover(Some(next.clone())).await.with_context(|| format!("round {round}"))?;
+            ensure!(done.from == primary && done.to == next, "round {round}, to {next}: {done:?}");
+            println!("{done:?}");
+            writer.put("moving", round.to_string()).await?;
+            primary = next;
+        }
+
+        network.set_delay(Delay::default());
+        scenario.verdict().await?;
+        Ok(())
+    }
+}

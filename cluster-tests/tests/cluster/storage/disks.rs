@@ -283,3 +283,30 @@ async fn a_standby_whose_disk_hangs_delays_commits_only_briefly() -> Result<()> 
     scenario.verdict().await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_failover_to_a_node_that_cannot_seal_fails_and_says_why() -> Result<()> {
+    let mut options = Options::default();
+    options.arguments.extend(["--primary-timeout", "3s"].map(str::to_owned));
+    let (disks, options) = Disks::mount(options)?;
+    let cluster = Cluster::start(&options).await?;
+    let primary = cluster.wait_settled().await?;
+    let follower = |view: &View| {
+        let leader = &view.primary()?.raft.as_ref()?.leader;
+        cluster.names().into_iter().find(|name| *name != primary && name != leader)
+    };
+    let follower = cluster.wait_for("a Raft leader", WAIT_MAX, follower).await?;
+
+    let frozen = disks.each[&follower].freeze()?;
+    let done = cluster.client(&primary, WAIT_MAX).failover(&follower).await?;
+    drop(frozen);
+
+    ensure!(done.to != follower, "{done:?}");
+    ensure!(done.missed_reason.contains("did not seal within primary_timeout"), "{done:?}");
+    cluster.wait_for_log(&primary, &format!("allow_data_loss false; {}", done.missed_reason)).await?;
+    let is_failure = |line: &str| line.contains("allow_data_loss false;") && line.contains("failed");
+    ensure!(cluster.log(&primary).lines().any(is_failure), "the audit log shows no failure");
+    cluster.wait_settled().await?;
+    cluster.finish().await
+}
