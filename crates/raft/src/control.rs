@@ -198,7 +198,7 @@ impl Control {
     }
 
     /// Runs a command: the leader writes it, any other node sends it to the leader once. Returns when the leader has
-    /// applied it; this node may apply it slightly later. Takes at most a few seconds ([`timing::PROPOSE_TIMEOUT`]).
+    /// applied it, and this node too unless it lags. Takes at most a few seconds ([`timing::PROPOSE_TIMEOUT`]).
     ///
     /// After [`ProposeError::Unknown`] the command may have been carried out. After any other error it was not.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {

@@ -9,7 +9,7 @@ use openraft::error::{ClientWriteError, ForwardReason, RaftError};
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Status};
 use understudy_api::internal::ProposeRequest;
-use understudy_rules::state::command::{Command, Outcome};
+use understudy_rules::state::command::{Command, Outcome, Rejection};
 use understudy_types::{Feature, NodeId, WatchExt, unix_ms};
 
 use crate::control::Core;
@@ -32,7 +32,25 @@ impl Core {
             Err(_) => command,
         };
         let leader = Leadership::of(&self.raft.metrics().borrow_watched()).leader.ok_or(ProposeError::NoLeader)?;
-        if leader == self.me { self.write(command).await } else { self.forward(leader, &command).await }
+        if leader == self.me {
+            return self.write(command).await;
+        }
+
+        let outcome = self.forward(leader, &command).await?;
+        self.catch_up_with(&outcome).await;
+        Ok(outcome)
+    }
+
+    /// A distant node gets the answer before the new state. Its caller would propose against the old state again, and each
+    /// rejected entry would delay the commands of an election by a round trip.
+    async fn catch_up_with(&self, outcome: &Outcome) {
+        if let Outcome::Applied { generation }
+        | Outcome::Rejected { reason: Rejection::Stale { present: generation, .. } } = outcome
+        {
+            let mut applied = self.applied.clone();
+            let limit = self.network.round_trip_max() * timing::CATCH_UP_ROUND_TRIPS;
+            drop(timeout(limit, applied.wait_for(|applied| applied.state.generation >= *generation)).await);
+        }
     }
 
     /// Writes the command into the log. Works only on the leader.

@@ -43,6 +43,9 @@ pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit for the answer to a message, in round trips. It includes a new connection and the fsync of the other node.
 pub(crate) const ANSWER_ROUND_TRIPS: u32 = 4;
 
+/// How long a follower waits to apply its own command, in round trips: one for the entry, and one for its commit.
+pub(crate) const CATCH_UP_ROUND_TRIPS: u32 = 2;
+
 /// How often a command is retried while the leader has no lease, for at most one round trip.
 pub(crate) const LEASE_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 

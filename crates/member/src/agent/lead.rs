@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use understudy_raft::{Control, ProposeError};
 use understudy_rules::failover::election::{Blocked, last_resort};
+use understudy_rules::failover::exchange_ms_max;
 use understudy_rules::failover::plan::plan;
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{FetchOrder, PassedOver};
@@ -73,7 +74,10 @@ impl Leader {
                 blocked.to_string()
             }
         };
-        let blocked = planned.blocked.as_ref().map(describe).or_else(|| {
+        // In a switchover, the seals of distant nodes are still on their way, which deserves no warning.
+        let is_on_time = cluster.election.as_ref().is_some_and(|election| election.preferred.is_some())
+            && nodes.phase_ms < exchange_ms_max(cluster.settings.primary_timeout_ms);
+        let blocked = planned.blocked.as_ref().filter(|_| !is_on_time).map(describe).or_else(|| {
             let why = planned.suspended.as_ref()?;
             let [failover, resume] = ["failover", "resume"].map(command);
             Some(format!("{why}, but automatic failover is off: run {failover} to promote another node, or {resume}"))

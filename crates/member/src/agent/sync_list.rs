@@ -272,6 +272,7 @@ impl SyncListHandle {
                 }
             };
             tokio::select! {
+                biased;
                 () = self.shared.stop.cancelled() => return,
                 () = wait => {}
             }
