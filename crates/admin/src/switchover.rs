@@ -49,6 +49,8 @@ const LAG_MAX: u64 = 1 << 20;
 /// How long the primary waits for that, while commits go on. A standby that needs longer is only refused, and the caller should
 /// learn that before its deadline.
 const CATCH_UP_MAX: Duration = Duration::from_secs(10);
+/// How long commits are paused before the election: the standby flushes the last ones, and applies them once they are safe.
+const PAUSE_EXCHANGES: u32 = 2;
 /// How long the election is proposed again. Raft leadership may just be moving, which takes three exchanges at most.
 const PROPOSE_EXCHANGES: u32 = 3;
 /// How long a primary that stops may take to hand over: the last commits, the proposal, the seals, the promotion and the opening.
@@ -193,7 +195,7 @@ async fn run(
     permit.check_now()?;
     let paused_at = Instant::now();
     let Some(pause) = engine.pause_commits() else { return Err(node.view.get().refusal(ASKED)) };
-    if !wait_until(exchange_max(&view), || pause.is_drained() && lag() == 0).await {
+    if !wait_until(exchange_max(&view) * PAUSE_EXCHANGES, || pause.is_drained() && lag() == 0).await {
         let why = format!("{name} does not confirm the last commits, or others wait for standbys");
         return Err(RpcError::refused(ASKED, &why));
     }
