@@ -277,6 +277,7 @@ impl SyncListHandle {
                 }
             };
             tokio::select! {
+                biased;
                 () = self.shared.stop.cancelled() => return,
                 () = wait => {}
             }
