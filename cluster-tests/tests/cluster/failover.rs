@@ -3,6 +3,7 @@
 mod comeback;
 mod freeze;
 mod kill;
+mod links;
 mod outages;
 mod partitions;
 mod read_leases;
