@@ -71,6 +71,8 @@ pub enum Scene {
     ThinLinks,
     /// Only small packets leave the primary, so its standbys reconnect and receive nothing. One of them may come and go, too.
     BlackHole { has_flapping_node: bool },
+    /// The primary is stopped in order, and the disk of its only standby hangs from the election until the primary has ended.
+    StopBesideHungStandby,
 }
 
 /// A cluster under load, and the initial roles.
@@ -147,7 +149,7 @@ fn choose_node_ids(cluster: &Cluster, ids: [u64; 3]) -> Result<()> {
 }
 
 impl Scene {
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::PrimaryCutOff,
         Self::UnreachableLeader { nodes: 3 },
         Self::UnreachableLeader { nodes: 5 },
@@ -168,6 +170,7 @@ impl Scene {
         Self::ThinLinks,
         Self::BlackHole { has_flapping_node: false },
         Self::BlackHole { has_flapping_node: true },
+        Self::StopBesideHungStandby,
     ];
 
     /// The cluster in which it plays.
@@ -196,13 +199,13 @@ impl Scene {
             Self::NoStreams | Self::NoStreamsAnywhere => Options::default().sync("ANY 1 (*)", "required"),
             Self::RetryAfterRestart => Options::default().sync("ANY 1 (*)", "required").node("n3", &["--witness"]),
             Self::DistantStandby => led_by_n1().primary_timeout(networks::FAR_TIMEOUT),
-            Self::StopBesideSlowStandby => {
+            Self::StopBesideSlowStandby | Self::StopBesideHungStandby => {
                 led_by_n1().primary_timeout(networks::FAR_TIMEOUT).node("n3", &["--witness"])
             }
             Self::ThinLinks => led_by_n1().sync("ANY 1 (*)", "required"),
-            Self::BlackHole { has_flapping_node } => {
-                let options = of_size(if has_flapping_node { 5 } else { 3 });
-                options.sync("ANY 1 (*)", "required").primary_timeout(networks::LONG_TIMEOUT)
+            Self::BlackHole { has_flapping_node: true } => of_size(5).sync("ANY 1 (*)", "required"),
+            Self::BlackHole { has_flapping_node: false } => {
+                Options::default().sync("ANY 1 (*)", "required").primary_timeout(networks::LONG_TIMEOUT)
             }
         }
     }
@@ -230,6 +233,7 @@ impl Scene {
             Self::RetryAfterRestart => case.retry_after_restart().await,
             Self::DistantStandby => case.distant_standby().await,
             Self::StopBesideSlowStandby => case.stop_beside_slow_standby().await,
+            Self::StopBesideHungStandby => case.stop_beside_hung_standby().await,
             Self::ThinLinks => case.thin_links().await,
             Self::BlackHole { has_flapping_node } => case.black_hole(has_flapping_node).await,
             Self::NoRaftMessages => case.no_raft_messages().await,

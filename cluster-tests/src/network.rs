@@ -204,12 +204,6 @@ impl Network {
         fault.rules.iter().try_for_each(|rule| self.rule(rule, false)).with_context(|| format!("cannot heal {fault:?}"))
     }
 
-    /// Drops the large packets from one node to another from now on, as a wrong MTU does.
-    pub fn drop_large_packets(&self, from: &str, to: &str) -> Result<()> {
-        let rule = ["-A", "INPUT", "-s", &self.address(from), "-m", "length", "--length", "1401:65535", "-j", "DROP"];
-        tools::iptables(&self.namespace(to), &rule)
-    }
-
     fn rule(&self, rule: &Rule, applied: bool) -> Result<()> {
         let verb = if applied { "-A" } else { "-D" };
         match rule {

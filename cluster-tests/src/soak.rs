@@ -57,7 +57,7 @@ const ROUND_MAX: Duration = Duration::from_secs(300);
 const ROUND_MIN: Duration = Duration::from_secs(30);
 /// Longer than a failover, and short enough for the final checks to wait for it.
 const APPLY_DELAY: &str = "4s";
-/// The possible values of `primary_timeout` in a harsh round, unless its distances need more.
+/// The possible values of `primary_timeout` in a harsh round, unless its surroundings need more.
 const TIMEOUTS_SECONDS: [u64; 5] = [1, 1, 1, 2, 6];
 const SITES: [&str; 3] = ["east", "west", "north"];
 

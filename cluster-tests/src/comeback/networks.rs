@@ -6,13 +6,14 @@ use anyhow::{Context, Result, ensure};
 use tokio::time::{Instant, sleep};
 
 use super::{BACK_WITHIN, Case, PAUSE_AFTER_HEAL, Scene, others};
-use crate::cluster::WAIT_MAX;
+use crate::cluster::{DiskFault, WAIT_MAX};
 use crate::network::Fault;
 use crate::node_client::{put_request, random_request_id};
 use crate::soak::fault::Kind;
 use crate::soak::flapping::Flapping;
 use crate::soak::surroundings::{Link, Surroundings};
 use crate::soak::{BOUND_BEYOND_TIMEOUT, promises};
+use crate::wait;
 
 /// A `primary_timeout` above `wal_sender_timeout`, so that standbys reconnect before it has passed.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(6);
@@ -22,7 +23,8 @@ const FAR: Link = Link { round_trip: Duration::from_millis(300), kbit_per_s: Non
 pub(super) const FAR_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Two standbys share 1 Mbit/s.
 const THIN: Link = Link { round_trip: Duration::from_millis(20), kbit_per_s: Some(500) };
-const FLAPPING_PHASE: Duration = Duration::from_secs(2);
+/// With the default timeout, the node counts as gone each time, and returns within the 3 s that standbys have to connect.
+const FLAPPING_PHASE: Duration = Duration::from_millis(1_200);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -34,7 +36,9 @@ impl Scene {
             Self::DistantStandby => {
                 Some(rack.with_link("n1", "n3", FAR).with_link("n2", "n3", FAR).with_flush("n3", SLOW_FLUSH))
             }
-            Self::StopBesideSlowStandby => Some(rack.with_link("n2", "n3", FAR).with_flush("n2", SLOW_FLUSH)),
+            Self::StopBesideSlowStandby | Self::StopBesideHungStandby => {
+                Some(rack.with_link("n2", "n3", FAR).with_flush("n2", SLOW_FLUSH))
+            }
             Self::ThinLinks => Some(rack.with_link("n1", "n2", THIN).with_link("n1", "n3", THIN)),
             Self::RetryAfterRestart | Self::BlackHole { .. } => Some(rack),
             Self::PrimaryCutOff
@@ -91,6 +95,22 @@ impl Case {
     pub(super) async fn stop_beside_slow_standby(mut self) -> Result<()> {
         self.move_leader_off("n2").await?;
         promises::stop_and_start(&mut self.scenario, "n1", BACK_WITHIN).await?;
+        self.scenario.verdict().await.map(drop)
+    }
+
+    pub(super) async fn stop_beside_hung_standby(mut self) -> Result<()> {
+        self.move_leader_off("n2").await?;
+        let cluster = &mut self.scenario.cluster;
+        let leader = cluster.client("n3", BACK_WITHIN);
+
+        cluster.terminate("n1")?;
+        wait::until("the handover", async || Ok(leader.status().await?.election)).await?;
+        cluster.set_disk_fault("n2", DiskFault::Hung, true);
+        wait::until("n1 to stop", async || Ok((!cluster.is_running("n1")).then_some(()))).await?;
+        cluster.set_disk_fault("n2", DiskFault::Hung, false);
+
+        promises::writes_resume(&self.scenario, BACK_WITHIN).await.context("n1 has stopped in order")?;
+        self.scenario.cluster.start_node("n1")?;
         self.scenario.verdict().await.map(drop)
     }
 

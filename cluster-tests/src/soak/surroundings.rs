@@ -9,8 +9,9 @@ use understudy_testkit::random::Random;
 const ROUND_TRIPS_MS: [u64; 6] = [0, 20, 80, 200, 300, 300];
 const RATES_KBIT_PER_S: [Option<u32>; 4] = [None, Some(10_000), Some(1_000), Some(1_000)];
 const FLUSHES_MS: [u64; 4] = [0, 40, 150, 150];
-/// The manual asks for a `primary_timeout` of so many round trips.
+/// The manual asks for a `primary_timeout` of so many round trips, and so many flushes.
 const TIMEOUT_ROUND_TRIPS: u32 = 5;
+const TIMEOUT_FLUSHES: u32 = 10;
 
 /// The way between two nodes, which is the same in both directions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -72,17 +73,21 @@ impl Surroundings {
     }
 
     pub fn primary_timeout_min(&self) -> Duration {
-        self.round_trip_max() * TIMEOUT_ROUND_TRIPS
+        (self.round_trip_max() * TIMEOUT_ROUND_TRIPS).max(self.flush_max() * TIMEOUT_FLUSHES)
     }
 
     /// How much longer than in a rack a commit may take: it is forwarded and replicated, and waits for two flushes.
     pub fn latency(&self) -> Duration {
-        2 * (self.round_trip_max() + self.flushes.values().copied().max().unwrap_or_default())
+        2 * (self.round_trip_max() + self.flush_max())
     }
 
     /// The time that the thinnest link needs.
     pub fn sending_time(&self, bytes: usize) -> Duration {
         self.links.iter().map(|(_, link)| link.sending_time(bytes)).max().unwrap_or_default()
+    }
+
+    fn flush_max(&self) -> Duration {
+        self.flushes.values().copied().max().unwrap_or_default()
     }
 
     fn round_trip_max(&self) -> Duration {

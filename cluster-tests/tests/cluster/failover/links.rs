@@ -79,7 +79,7 @@ mod long {
             // Standbys reconnect sooner than this timeout.
             let (cluster, primary, standbys) = start(mode, "6s").await?;
             for standby in standbys {
-                cluster.network().drop_large_packets(&primary, standby)?;
+                cluster.network().apply(&Fault::only_small_packets(&primary, &[standby]))?;
             }
             client(&cluster).await?.put("k", vec![7; 3_000]).await.context(mode)?;
         }

@@ -112,3 +112,8 @@ fn a_primary_whose_large_packets_are_lost_is_replaced() {
 fn a_node_that_comes_and_goes_postpones_no_failover() {
     play(Scene::BlackHole { has_flapping_node: true });
 }
+
+#[test]
+fn a_stopping_primary_does_not_elect_itself() {
+    play(Scene::StopBesideHungStandby);
+}
