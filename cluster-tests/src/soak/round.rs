@@ -332,7 +332,7 @@ impl<'a> Round<'a> {
                 "clients can write, but not all nodes are back {} s after the last fault; status of the nodes:\n{view}",
                 self.wait_max().as_secs()
             );
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL + self.plan.surroundings.latency() / 2).await;
         }
     }
 
