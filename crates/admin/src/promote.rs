@@ -2,10 +2,10 @@
 
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
+use understudy_backup::follow::recovery::Promotion;
 use understudy_backup::repository::lineage::Parent;
 use understudy_backup::repository::{Encryption, Repository};
-use understudy_backup::restore::recovery::Promotion;
-use understudy_backup::restore::succession::Settled;
+use understudy_backup::succession::Settled;
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::fate::Standing;
 use understudy_rules::state::rewind::Cause;

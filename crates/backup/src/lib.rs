@@ -9,7 +9,11 @@
 //! | [`new_cluster`] | turns restored data into that of a new cluster |
 //! | [`private`] | files that only their owner may read |
 //! | [`repository`] | stores archived WAL and base backups in a directory or a bucket, if wanted encrypted |
+//! | [`reading`] | finds and reads the backups, timelines and WAL in a repository |
 //! | [`restore`] | restores a backup and the archived WAL after it, up to any moment |
+//! | [`follow`] | follows the archive of another cluster |
+//! | [`succession`] | settles a new cluster with the one that its data comes from |
+//! | [`salvage`] | reads what is left of a damaged data directory |
 //! | [`wal_copy`] | copies the WAL into a directory while it is written |
 //! | [`shell`] | runs the commands of operators |
 //! | [`seed`] | copies the data of another node to a node that cannot continue from its own |
@@ -17,11 +21,15 @@
 pub mod archive;
 pub mod base_backup;
 pub mod checkpoint;
+pub mod follow;
 pub mod new_cluster;
 pub mod own_history;
 pub mod private;
+pub mod reading;
 pub mod repository;
 pub mod restore;
+pub mod salvage;
 pub mod seed;
 pub mod shell;
+pub mod succession;
 pub mod wal_copy;

@@ -11,31 +11,18 @@
 //! The file `restoring` describes the restore until the data belongs to a new cluster. If it is interrupted, the same
 //! command continues with the same backup. After a pause, a restore with a later target continues from there.
 //!
-//! A server can open the data after a pause, and can also fetch a backup and follow the archive by itself: [`recovery`].
+//! A server can open the data after a pause, and can also fetch a backup and follow the archive by itself: [`crate::follow`].
 
-mod archive;
-mod catalog;
-mod command;
-mod command_archive;
-mod error;
-mod fetch;
-pub mod intact;
-mod journal;
-pub mod moment;
+pub(crate) mod error;
+pub(crate) mod fetch;
+pub(crate) mod journal;
 mod one_history;
 mod outcome;
-mod plan;
+pub(crate) mod plan;
 mod reader;
-pub mod recovery;
-mod replay;
-mod salvage;
-mod scan;
+pub(crate) mod replay;
 mod search;
-mod segment;
-pub mod source;
-pub mod succession;
-pub mod survey;
-mod target;
+pub(crate) mod target;
 pub mod users;
 
 use std::path::{Path, PathBuf};
@@ -53,10 +40,6 @@ use understudy_types::data_dir::STORE;
 use understudy_types::{Lsn, NodeName, Position, RevisionBump, SegmentSize, SystemId, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
 
-pub use self::catalog::ArchivedHistory;
-pub use self::command::EXIT_CODE_MAX;
-use self::command::{Absent, Undelivered, fetch_wal};
-pub use self::command_archive::{CommandArchive, Replayed, oldest_needed};
 pub use self::error::{Late, Reachable, RestoreError};
 use self::fetch::{fetch_any, find_whole};
 pub use self::journal::remove_journal;
@@ -66,13 +49,11 @@ use self::plan::{Plan, plan, resume};
 pub use self::reader::RestoredKeys;
 pub use self::replay::catch_up;
 use self::replay::replay;
-pub use self::salvage::Salvage;
-pub use self::scan::archived_after;
-pub use self::segment::ArchivedSegment;
-use self::succession::{STEP_INTERVAL, Succession};
 pub use self::target::{Target, time_text};
 use crate::new_cluster::{self, NewCluster};
+use crate::reading::command::{Absent, Undelivered, fetch_wal};
 use crate::repository::{Encryption, Repository, RepositoryError};
+use crate::succession::{STEP_INTERVAL, Succession};
 
 /// A new cluster needs only the end of the replayed WAL.
 pub const REPLAY_RETENTION: RetentionSettings = RetentionSettings {
@@ -444,7 +425,7 @@ fn close(engine: Engine) -> Result<Leftovers, RestoreError> {
 }
 
 /// The cluster that the data in `engine` becomes. All its WAL must be applied.
-fn describe(journal: &Journal, engine: &Engine) -> Result<NewCluster, RestoreError> {
+pub(crate) fn describe(journal: &Journal, engine: &Engine) -> Result<NewCluster, RestoreError> {
     journal.cluster_at(engine.wal().end(), engine.store().last_time_us()?.unwrap_or(journal.data.last_time_us))
 }
 

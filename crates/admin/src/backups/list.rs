@@ -6,9 +6,9 @@ use understudy_api::convert::timestamp_from_micros;
 use understudy_api::v1;
 use understudy_backup::base_backup::BackupError;
 use understudy_backup::base_backup::inventory::Inventory;
+use understudy_backup::reading::survey::{RestorePoint, Span, Survey, survey};
 use understudy_backup::repository::lineage::ClusterSummary;
 use understudy_backup::repository::{BackupManifest, Listing, Repository};
-use understudy_backup::restore::survey::{RestorePoint, Span, Survey, survey};
 use understudy_types::text::with_causes;
 
 use super::wire::backup_info;

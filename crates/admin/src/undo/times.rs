@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use understudy_api::error::{Reason, RpcError};
-use understudy_backup::restore::moment::{CLOCK_ERROR_US_MAX, Found, MomentSearch, Stamp};
+use understudy_backup::reading::moment::{CLOCK_ERROR_US_MAX, Found, MomentSearch, Stamp};
 use understudy_backup::restore::{RestoreError, time_text};
 use understudy_engine::{Clock, SystemClock};
 use understudy_types::{Lsn, Position, SegmentNo, WatchExt};

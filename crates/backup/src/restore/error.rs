@@ -22,7 +22,7 @@ pub struct Reachable {
 }
 
 impl Reachable {
-    pub(super) fn of(backup: &BackupManifest) -> Self {
+    pub(crate) fn of(backup: &BackupManifest) -> Self {
         Self { lsn: backup.at.lsn, time_us: backup.last_commit_us }
     }
 }
@@ -228,7 +228,7 @@ impl RestoreError {
     }
 
     /// For `map_err`: adds the operation and the path to an IO error.
-    pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io { action, path, source }
     }

@@ -30,7 +30,7 @@ const FETCHES_MAX: usize = 8;
 const RESERVE_BYTES: u64 = 256 << 20;
 
 /// Like [`fetch`]. If a file is damaged or missing, changes the plan and the journal to an earlier backup.
-pub(super) async fn fetch_any(
+pub(crate) async fn fetch_any(
     plan: &mut Plan,
     journal: &mut Journal,
     request: &Request,
@@ -57,7 +57,7 @@ pub(super) async fn fetch_any(
 }
 
 /// Changes the plan to an earlier backup as long as files of its backup are missing in the repository, or known to be damaged.
-pub(super) async fn find_whole(plan: &mut Plan, request: &Request) -> Result<(), RestoreError> {
+pub(crate) async fn find_whole(plan: &mut Plan, request: &Request) -> Result<(), RestoreError> {
     let stored = plan.repository.usable_objects().await?;
     let mut skipped = Skipped::default();
     loop {

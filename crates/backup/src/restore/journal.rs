@@ -22,7 +22,7 @@ use crate::private;
 
 /// Whether a server may open the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Stage {
+pub(crate) enum Stage {
     /// Not yet: the restore has not reached its target.
     Restoring,
     /// Yes, and nothing more is replayed.
@@ -33,7 +33,7 @@ pub(super) enum Stage {
 
 /// The content of the file `restoring`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Journal {
+pub(crate) struct Journal {
     pub request: Request,
     /// The id of the backup.
     pub backup: String,
@@ -52,12 +52,12 @@ pub(super) struct Journal {
 }
 
 /// The WAL is created after everything else was fetched.
-pub(super) fn is_fetched(data_dir: &Path) -> bool {
+pub(crate) fn is_fetched(data_dir: &Path) -> bool {
     data_dir.join(WAL_WATERMARK).exists()
 }
 
 /// Reads the journal of a restore that was interrupted or has paused; `None` if the directory is empty.
-pub(super) fn find_begun(data_dir: &Path, request: &Request) -> Result<Option<Journal>, RestoreError> {
+pub(crate) fn find_begun(data_dir: &Path, request: &Request) -> Result<Option<Journal>, RestoreError> {
     let listing = placement::list(data_dir).map_err(RestoreError::io("list", data_dir))?;
     if listing.has(RESTORING) {
         let journal = read_journal(data_dir)?;
@@ -80,7 +80,7 @@ pub(super) fn find_begun(data_dir: &Path, request: &Request) -> Result<Option<Jo
 }
 
 /// Locks the directory as a server does.
-pub(super) fn lock(data_dir: &Path) -> Result<File, RestoreError> {
+pub(crate) fn lock(data_dir: &Path) -> Result<File, RestoreError> {
     RealFiles.create_dir_all(data_dir).map_err(RestoreError::io("create", data_dir))?;
     private::restrict(data_dir).map_err(RestoreError::io("protect", data_dir))?;
     let path = data_dir.join(LOCK);
@@ -159,7 +159,7 @@ impl Journal {
     }
 }
 
-pub(super) fn begin(
+pub(crate) fn begin(
     data_dir: &Path,
     request: &Request,
     plan: &Plan,
@@ -171,13 +171,13 @@ pub(super) fn begin(
     Ok(journal)
 }
 
-pub(super) fn read_journal(data_dir: &Path) -> Result<Journal, RestoreError> {
+pub(crate) fn read_journal(data_dir: &Path) -> Result<Journal, RestoreError> {
     let path = data_dir.join(RESTORING);
     let text = fs::read(&path).map_err(RestoreError::io("read", &path))?;
     parse_description(&text).map_err(RestoreError::io("read", &path))
 }
 
-pub(super) fn write_journal(data_dir: &Path, journal: &Journal) -> Result<(), RestoreError> {
+pub(crate) fn write_journal(data_dir: &Path, journal: &Journal) -> Result<(), RestoreError> {
     let path = data_dir.join(RESTORING);
     write_description(&path, journal, !journal.access().is_unused()).map_err(RestoreError::io("write", &path))
 }

@@ -6,10 +6,10 @@ use understudy_engine::{Engine, PreparedTxn, ReadError};
 use understudy_types::{LeaseId, Lsn, ReplicationName, TimelineId, WatchExt};
 use understudy_wal::segment::segment_file_name_at;
 
-use super::command::Absent;
 use super::plan::Plan;
 use super::target::Limit;
 use crate::new_cluster::NewCluster;
+use crate::reading::command::Absent;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {

@@ -5,16 +5,16 @@ use understudy_rules::settings::ArchiveMode;
 use understudy_rules::state::HistoryEntry;
 use understudy_types::{Lsn, TimelineHistory};
 
-use super::archive::Archive;
-use super::catalog::Catalog;
 use super::error::{Reachable, RestoreError};
 use super::journal::Journal;
 use super::target::{Limit, Target};
 use super::{FollowedTimeline, Request, users};
 use crate::new_cluster::NewCluster;
+use crate::reading::archive::Archive;
+use crate::reading::catalog::Catalog;
 use crate::repository::{BackupManifest, Repository};
 
-pub(super) struct Plan {
+pub(crate) struct Plan {
     /// It has the backup.
     pub repository: Repository,
     pub backup: BackupManifest,
@@ -54,7 +54,7 @@ impl Plan {
 }
 
 /// `paused` is data that an earlier restore has left. Without it, the restore begins with a backup whose id is not in `skipped`.
-pub(super) async fn plan(
+pub(crate) async fn plan(
     repository: &Repository,
     request: &Request,
     paused: Option<&NewCluster>,
@@ -118,14 +118,14 @@ fn continued(
 }
 
 /// The plan of a standby, which begins with the newest backup and follows the latest timeline.
-pub(super) async fn plan_standby(repository: &Repository, request: &Request) -> Result<Plan, RestoreError> {
+pub(crate) async fn plan_standby(repository: &Repository, request: &Request) -> Result<Plan, RestoreError> {
     let catalog = Catalog::read(repository, None, &[]).await?;
     let backup = catalog.best_before(Limit::NONE, &request.target, &catalog.history, &mut Vec::new()).await?;
     Plan::new(&catalog, request, backup, catalog.history.clone(), Limit::NONE).await
 }
 
 /// The plan of a restore that was interrupted. `request` is the one of the journal, perhaps with a restore command.
-pub(super) async fn resume(
+pub(crate) async fn resume(
     repository: &Repository,
     request: &Request,
     journal: &Journal,

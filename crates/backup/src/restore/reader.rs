@@ -9,8 +9,8 @@ use understudy_store::{KeyRange, PageLimit, Scan};
 use understudy_types::{Position, SystemId, WatchExt};
 
 use super::journal::lock;
-use super::recovery::Recovery;
 use super::{RestoreError, open_engine};
+use crate::follow::recovery::Recovery;
 use crate::new_cluster;
 
 const PAGE: PageLimit = PageLimit { entries_max: 1_000, bytes_max: 1 << 20 };

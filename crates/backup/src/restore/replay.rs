@@ -8,9 +8,9 @@ use tokio_util::sync::CancellationToken;
 use understudy_engine::Engine;
 use understudy_types::{Lsn, TimelineHistory, TimelineId, run_blocking};
 
-use super::archive::{Archive, Chunk, Stretch};
 use super::error::RestoreError;
 use super::target::Limit;
+use crate::reading::archive::{Archive, Chunk, Stretch};
 use crate::repository::Repository;
 
 /// WAL that the engine takes at once, in bytes, unless a single record is larger.
@@ -66,7 +66,7 @@ fn select(chunk: &Chunk, limit: Limit) -> Result<Selected, RestoreError> {
 /// Replays `stretch`, which begins at the end of the engine's WAL, up to `limit`. Returns whether a record after the limit
 /// was found, so that nothing before it can be missing. Calls `on_progress` with the applied position. Ends early after
 /// `stop`; the engine then receives nothing more.
-pub(super) async fn replay(
+pub(crate) async fn replay(
     engine: &Engine,
     archive: &Archive,
     stretch: Stretch,
@@ -91,7 +91,7 @@ pub(super) async fn replay(
 }
 
 /// Passes all of `chunk`, which begins at the end of the engine's WAL, to the engine. Some of it may not be applied yet.
-pub(super) async fn replay_chunk(
+pub(crate) async fn replay_chunk(
     engine: &Engine,
     history: Arc<TimelineHistory>,
     chunk: Chunk,
@@ -121,7 +121,7 @@ async fn receive(
 }
 
 /// Applies all WAL that the engine has, and returns the applied position.
-pub(super) async fn apply_all(engine: &Engine) -> Result<Lsn, RestoreError> {
+pub(crate) async fn apply_all(engine: &Engine) -> Result<Lsn, RestoreError> {
     let end = engine.wal().end().lsn;
     engine.advance_safe(end);
     wait_applied(engine, end).await
@@ -150,7 +150,7 @@ async fn wait_applied(engine: &Engine, lsn: Lsn) -> Result<Lsn, RestoreError> {
 }
 
 /// The archive along `history`. It is an error if the WAL of `engine` has left that history.
-pub(super) fn continuation(
+pub(crate) fn continuation(
     engine: &Engine,
     repository: Repository,
     history: Arc<TimelineHistory>,

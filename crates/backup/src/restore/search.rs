@@ -8,13 +8,13 @@ use understudy_rules::state::HistoryEntry;
 use understudy_types::Lsn;
 use understudy_wal::Record;
 
-use super::archive::Archive;
-use super::catalog::Catalog;
 use super::error::{Reachable, RestoreError};
-use super::moment::{Found, MomentSearch, Stamp};
-use super::scan::Scanned;
 use super::target::{Limit, Target, Wanted};
 use super::{FollowedTimeline, Request};
+use crate::reading::archive::Archive;
+use crate::reading::catalog::Catalog;
+use crate::reading::moment::{Found, MomentSearch, Stamp};
+use crate::reading::scan::Scanned;
 use crate::repository::BackupManifest;
 
 /// In the error about an unknown one.

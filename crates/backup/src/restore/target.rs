@@ -26,7 +26,7 @@ pub enum Target {
 
 impl Target {
     /// Whether only the WAL shows where it is.
-    pub(super) fn is_searched(&self) -> bool {
+    pub(crate) fn is_searched(&self) -> bool {
         matches!(self, Self::Time(_) | Self::Name(_) | Self::RequestId(_))
     }
 }
@@ -46,7 +46,7 @@ impl fmt::Display for Target {
 
 /// Selects the records that are restored: a prefix of the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Limit {
+pub(crate) struct Limit {
     /// The highest position of a record.
     pub lsn: Lsn,
     /// The latest time of a record. Only in the journal of a restore that an earlier version has begun.
@@ -68,7 +68,7 @@ impl Limit {
 
 /// A record that can only be found by reading the WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(crate) enum Wanted {
     RestorePoint(RestorePointName),
     Commit(RequestId),
 }

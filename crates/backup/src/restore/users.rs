@@ -8,7 +8,7 @@ use understudy_rules::access::Access;
 use crate::repository::{Repository, RepositoryError};
 
 /// Admits nobody. It gives way to stored users of at least this revision.
-pub(super) fn locked(revision: u64) -> Access {
+pub(crate) fn locked(revision: u64) -> Access {
     Access { revision: revision.max(1), enabled: true, ..Access::default() }
 }
 
@@ -25,12 +25,12 @@ pub async fn newest(repository: &Repository) -> Result<Access, RepositoryError> 
 }
 
 /// The highest revision of the users that have protected a backup. Reads all manifests.
-pub(super) async fn needed(repository: &Repository) -> Result<Option<u64>, RepositoryError> {
+pub(crate) async fn needed(repository: &Repository) -> Result<Option<u64>, RepositoryError> {
     Ok(repository.backups().await?.readable.iter().filter_map(|backup| backup.access_revision).max())
 }
 
 /// What replaces `known`, if anything does. `needed` is the result of [`needed`] if it is above the revision of `known`.
-pub(super) async fn newer(
+pub(crate) async fn newer(
     repository: &Repository,
     known: &Access,
     needed: Option<u64>,
@@ -41,7 +41,7 @@ pub(super) async fn newer(
 
 /// Says where later changes than those in `access` may be. The users of a descendant are never taken, because it may be a test
 /// copy with other admins.
-pub(super) async fn warnings(repository: &Repository, access: &Access) -> Result<Vec<String>, RepositoryError> {
+pub(crate) async fn warnings(repository: &Repository, access: &Access) -> Result<Vec<String>, RepositoryError> {
     let (url, mut warnings) = (repository.url(), Vec::new());
     let newest = repository.backups().await?.readable.pop();
     if !access.users.is_empty() && newest.is_some_and(|backup| !backup.is_archived_in(repository)) {

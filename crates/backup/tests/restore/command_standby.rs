@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use understudy_backup::restore::recovery::Recovery;
-use understudy_backup::restore::{CommandArchive, Request, Then, oldest_needed, restore};
+use understudy_backup::follow::recovery::Recovery;
+use understudy_backup::follow::{CommandArchive, oldest_needed};
+use understudy_backup::restore::{Request, Then, restore};
 use understudy_engine::Engine;
 use understudy_wal::segment::segment_file_name_at;
 

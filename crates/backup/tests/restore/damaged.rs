@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use understudy_backup::restore::survey::{Survey, survey};
+use understudy_backup::reading::survey::{Survey, survey};
 use understudy_backup::restore::{Request, RestoreError, Restored, Target, Then, dry_run, restore};
 use understudy_backup::seed::digest::{Algorithm, hash_file};
 use understudy_types::TimelineId;

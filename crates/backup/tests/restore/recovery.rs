@@ -4,9 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use understudy_backup::follow::Replayed;
+use understudy_backup::follow::recovery::Recovery;
 use understudy_backup::new_cluster::{self, NewCluster};
-use understudy_backup::restore::recovery::Recovery;
-use understudy_backup::restore::{Progress, Replayed, Request, RestoreError, Target, Then, restore};
+use understudy_backup::restore::{Progress, Request, RestoreError, Target, Then, restore};
 use understudy_engine::{Engine, SystemClock};
 use understudy_types::{SystemId, TimelineId};
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::watch;
+use understudy_backup::follow::recovery::Recovery;
 use understudy_backup::repository::{BackupManifest, Repository};
-use understudy_backup::restore::recovery::Recovery;
 use understudy_backup::restore::{Request, Then, restore};
 use understudy_backup::wal_copy::{WalReceiver, begin};
 use understudy_engine::SystemClock;

@@ -1,8 +1,8 @@
 //! Repositories that a reverted or cloned server has reached.
 
 use tokio::sync::watch;
+use understudy_backup::follow::recovery::Recovery;
 use understudy_backup::repository::{BackupManifest, Conflict};
-use understudy_backup::restore::recovery::Recovery;
 use understudy_backup::restore::{FollowedTimeline, Progress, Request, Target, Then, restore};
 use understudy_types::{Incarnation, TimelineId};
 

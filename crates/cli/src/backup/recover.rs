@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::json;
 use understudy_api::convert::timestamp_from_micros;
 use understudy_backup::repository::fate::not_fenced;
-use understudy_backup::restore::intact::Intact;
+use understudy_backup::salvage::intact::Intact;
 use understudy_rules::fate::Standing;
 use understudy_rules::succession::Intent;
 use understudy_server::survivor::{ArchiveGain, Preview, Recovered, Survivor};

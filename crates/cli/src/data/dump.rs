@@ -14,7 +14,8 @@ use anyhow::Context;
 use chrono::{SecondsFormat, Utc};
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
-use understudy_backup::restore::{RestoredKeys, Salvage};
+use understudy_backup::restore::RestoredKeys;
+use understudy_backup::salvage::Salvage;
 use understudy_client::{Client, ScanStream};
 use understudy_types::{Position, SystemId};
 

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use understudy_api::internal::JoinResponse;
-use understudy_backup::restore::intact::Intact;
+use understudy_backup::salvage::intact::Intact;
 use understudy_backup::seed::{Seeded, swap};
 use understudy_raft::Recalled;
 use understudy_rules::health::assess::Assessment;

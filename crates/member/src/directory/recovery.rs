@@ -9,7 +9,7 @@
 //!
 //! This task runs instead of the failover agent, and Raft has no members yet. Reads, `status`, probes and metrics use the
 //! [`NodeView`](crate::view::NodeView), as on a member. What the data is, and what happens with it, is in the data directory:
-//! see [`understudy_backup::restore::recovery`].
+//! see [`understudy_backup::follow::recovery`].
 
 mod cleanup;
 mod publish;
@@ -19,11 +19,12 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use understudy_api::error::RpcError;
+use understudy_backup::follow::recovery::{Promotion, Recovery};
+use understudy_backup::follow::{CommandArchive, Replayed};
 use understudy_backup::new_cluster::NewCluster;
 use understudy_backup::repository::RepositoryError;
-use understudy_backup::restore::recovery::{Promotion, Recovery};
-use understudy_backup::restore::succession::{STEP_INTERVAL, Settled, Succession};
-use understudy_backup::restore::{CommandArchive, Progress, Replayed, RestoreError};
+use understudy_backup::restore::{Progress, RestoreError};
+use understudy_backup::succession::{STEP_INTERVAL, Settled, Succession};
 use understudy_engine::Engine;
 use understudy_rules::succession::Kind;
 use understudy_types::text::with_causes;

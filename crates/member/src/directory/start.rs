@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
+use understudy_backup::follow::recovery::Recovery;
 use understudy_backup::new_cluster::{self, NewCluster};
-use understudy_backup::restore::recovery::Recovery;
 use understudy_backup::{private, restore};
 use understudy_types::data_dir::{IDENTITY, LOCK, State, WAL};
 use understudy_types::{NodeName, SegmentSize, SystemId, run_blocking};

@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::repository::without_key;
-use understudy_backup::restore::intact::{Intact, open_log};
 use understudy_backup::restore::{Leftovers, Reachable};
+use understudy_backup::salvage::intact::{Intact, open_log};
 use understudy_backup::seed::swap;
 use understudy_engine::{Engine, EngineConfig, RejoinError, SystemClock};
 use understudy_rules::failover::tolerance::is_last_writer;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use understudy_backup::restore::EXIT_CODE_MAX;
+use understudy_backup::reading::EXIT_CODE_MAX;
 use understudy_types::keyword::parse_bool;
 use understudy_types::{NodeName, address};
 

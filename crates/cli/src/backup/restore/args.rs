@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::{StringValueParser, TypedValueParser};
-use understudy_backup::restore::{EXIT_CODE_MAX, FollowedTimeline, Then};
+use understudy_backup::reading::EXIT_CODE_MAX;
+use understudy_backup::restore::{FollowedTimeline, Then};
 use understudy_types::{NodeName, Position, RequestId, RestorePointName, SystemId};
 
 use crate::args::{parse_position, parse_request_id, parse_time_us, repository_url};

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use understudy_backup::restore::oldest_needed;
+use understudy_backup::follow::oldest_needed;
 use understudy_backup::shell;
 use understudy_engine::Engine;
 

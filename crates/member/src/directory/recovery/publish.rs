@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use understudy_backup::follow::recovery::Recovery;
+use understudy_backup::follow::source::{Source, SourceWatch};
 use understudy_backup::repository::Repository;
 use understudy_backup::repository::fate::SEEN_INTERVAL;
 use understudy_backup::repository::poll::Poll;
 use understudy_backup::repository::successor::Successor;
-use understudy_backup::restore::recovery::Recovery;
-use understudy_backup::restore::source::{Source, SourceWatch};
 use understudy_engine::Engine;
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{HealthReport, NodeReport, WalReport};

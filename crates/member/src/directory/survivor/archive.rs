@@ -5,10 +5,9 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use understudy_backup::archive::ArchivePlace;
+use understudy_backup::reading::{ArchivedHistory, archived_after};
 use understudy_backup::repository::{Conflict, Repository, RepositoryError};
-use understudy_backup::restore::{
-    ArchivedHistory, REPLAY_RETENTION, Reachable, RestoreError, archived_after, catch_up,
-};
+use understudy_backup::restore::{REPLAY_RETENTION, Reachable, RestoreError, catch_up};
 use understudy_engine::Engine;
 use understudy_rules::access::Access;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use understudy_backup::restore::intact::open_log;
+use understudy_backup::salvage::intact::open_log;
 use understudy_raft::{ControlError, check_log, read_state};
 use understudy_rules::state::{ClusterState, HistoryEntry};
 use understudy_types::{Incarnation, NodeId, SystemId, TimelineSwitch};

@@ -12,12 +12,12 @@ use understudy_rules::succession::{Evidence, Handover, Intent, Kind, Order, Verd
 use understudy_types::text::with_causes;
 use understudy_types::{SystemId, command_for, quoted, unix_ms};
 
-use super::journal::{Journal, write_journal};
-use super::source::{Source, replaced_by};
-use super::{RestoreError, time_text};
+use crate::follow::source::{Source, replaced_by};
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::fate::{Ending, Outcome, Seen, announce, not_fenced};
 use crate::repository::{Encryption, Repository, RepositoryError};
+use crate::restore::journal::{Journal, write_journal};
+use crate::restore::{RestoreError, time_text};
 
 /// The pause between two steps.
 pub const STEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -55,7 +55,7 @@ pub struct Succession {
 }
 
 impl Succession {
-    pub(super) fn new(order: Order, given: Repository, key_file: Option<PathBuf>) -> Self {
+    pub(crate) fn new(order: Order, given: Repository, key_file: Option<PathBuf>) -> Self {
         let (original_url, handover, has_claimed, claimant, demotion, revocable) = Default::default();
         let since = Instant::now();
         Self { order, given, key_file, original_url, since, handover, has_claimed, claimant, demotion, revocable }
@@ -67,7 +67,7 @@ impl Succession {
     }
 
     /// After a claim, a failure may leave no cluster that accepts writes, so it names the way back.
-    pub(super) fn explain(&self, error: RestoreError) -> RestoreError {
+    pub(crate) fn explain(&self, error: RestoreError) -> RestoreError {
         if !self.has_claimed || matches!(error, RestoreError::Refused(_)) {
             return error;
         }
@@ -81,12 +81,12 @@ impl Succession {
         ))
     }
 
-    pub(super) fn expects_wal(&self) -> bool {
+    pub(crate) fn expects_wal(&self) -> bool {
         matches!(self.handover, Handover::Answered | Handover::Demoted)
     }
 
     /// The warnings for data that becomes no cluster now. Writes nothing.
-    pub(super) async fn preview(mut self, cluster: &NewCluster) -> Vec<String> {
+    pub(crate) async fn preview(mut self, cluster: &NewCluster) -> Vec<String> {
         let mut cluster = NewCluster { system_id: SystemId::default(), ..cluster.clone() };
         let findings = self.gather(&mut cluster, None).await;
         let Verdict::GoOn { standing, warnings, .. } = decide(self.order, Evidence { findings, ..Evidence::default() })
@@ -98,7 +98,7 @@ impl Succession {
     }
 
     /// After `None`, the caller replays what has arrived, and repeats the step. After a success, it must create the cluster.
-    pub(super) async fn step(
+    pub(crate) async fn step(
         &mut self,
         mut cluster: NewCluster,
         mut findings: Findings,

@@ -15,11 +15,11 @@ use understudy_rules::state::HistoryEntry;
 use understudy_types::{SegmentNo, TimelineId, WatchExt};
 use understudy_wal::segment::segment_file_name_at;
 
-use super::archive::Archive;
-use super::command::{RestoreCommand, segments_after};
-use super::error::RestoreError;
-use super::replay::{apply_all, replay_chunk};
+use crate::reading::archive::Archive;
+use crate::reading::command::{RestoreCommand, segments_after};
 use crate::repository::history_file_name;
+use crate::restore::error::RestoreError;
+use crate::restore::replay::{apply_all, replay_chunk};
 
 /// A command is ended after this time, plus [`TIME_PER_MIB`] for a segment.
 const PATIENCE: Duration = Duration::from_secs(30);

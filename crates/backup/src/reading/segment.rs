@@ -7,8 +7,8 @@ use understudy_types::{Lsn, SegmentNo, SegmentSize, TimelineHistory, run_blockin
 use understudy_wal::DecodedRecord;
 
 use super::archive::{Archive, Chunk};
-use super::error::RestoreError;
 use crate::repository::Repository;
+use crate::restore::error::RestoreError;
 
 /// The records of a segment that were not taken yet.
 pub struct ArchivedSegment(Chunk);

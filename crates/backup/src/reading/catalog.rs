@@ -8,15 +8,15 @@ use understudy_types::text::with_causes;
 use understudy_types::{NodeName, TimelineHistory, TimelineId, run_blocking};
 
 use super::archive::Archive;
-use super::error::{Late, Reachable, RestoreError};
-use super::target::Target;
 use crate::repository::{BackupManifest, Listing, Repository, RepositoryError, history_file_name, latest_of};
+use crate::restore::error::{Late, Reachable, RestoreError};
+use crate::restore::target::Target;
 use crate::wal_copy::ReceivedWal;
 
 /// In the error about an unknown one.
 const BACKUPS_SHOWN: usize = 5;
 
-pub(super) struct Catalog<'a> {
+pub(crate) struct Catalog<'a> {
     pub repository: &'a Repository,
     /// It has the WAL.
     archive: Repository,

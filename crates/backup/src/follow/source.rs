@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use understudy_types::{Lsn, SystemId, millis};
 
-use super::time_text;
 use crate::repository::fate::{Fate, SEEN_INTERVAL, Seen};
 use crate::repository::{Repository, RepositoryError};
+use crate::restore::time_text;
 
 /// A cluster without a sign of life for this long counts as gone.
 const SILENCE_MAX: Duration = SEEN_INTERVAL.saturating_mul(5);
@@ -41,7 +41,7 @@ impl Source {
     }
 }
 
-pub(super) fn replaced_by(cluster: SystemId) -> String {
+pub(crate) fn replaced_by(cluster: SystemId) -> String {
     format!(
         "cluster {cluster} has replaced this one; to get its commits, use a new --data-dir and --system-id {cluster}"
     )

@@ -21,10 +21,10 @@ use understudy_types::{Lsn, SegmentNo, TimelineId, run_blocking};
 use understudy_wal::segment::segment_file_name_at;
 use understudy_wal::{RealFiles, read_file};
 
-use super::Request;
 use super::catalog::Catalog;
-use super::error::RestoreError;
 use crate::repository::{Repository, history_file_name, latest_of};
+use crate::restore::Request;
+use crate::restore::error::RestoreError;
 use crate::shell;
 
 /// The archive may lack the history of a timeline, because its primary was lost soon. A later one contains it.
@@ -38,11 +38,11 @@ const DOUBLINGS: u32 = 9;
 pub const EXIT_CODE_MAX: u8 = 125;
 
 /// The names of the segments that the command does not have, and how it has said so.
-pub(super) type Absent = BTreeMap<String, String>;
+pub(crate) type Absent = BTreeMap<String, String>;
 
 /// What the command could not deliver.
 #[derive(Default)]
-pub(super) struct Undelivered {
+pub(crate) struct Undelivered {
     pub absent: Absent,
     /// The first damaged segment. It matters only if the target lies after it.
     pub damage: Option<RestoreError>,
@@ -50,7 +50,7 @@ pub(super) struct Undelivered {
 
 /// The timeline histories that the command has delivered.
 #[derive(Default)]
-pub(super) struct Histories {
+pub(crate) struct Histories {
     /// The latest is the last.
     pub found: Vec<Vec<HistoryEntry>>,
     /// The command's answer, if the archive has neither the known history nor a later one.
@@ -58,12 +58,12 @@ pub(super) struct Histories {
 }
 
 /// The segments to ask for when `missing` is not in the archive. Any of them shows that there is a hole.
-pub(super) fn segments_after(missing: SegmentNo) -> impl Iterator<Item = SegmentNo> {
+pub(crate) fn segments_after(missing: SegmentNo) -> impl Iterator<Item = SegmentNo> {
     let far = (1..=DOUBLINGS).map(|doublings| NEAR_SEGMENTS << doublings);
     (1..=NEAR_SEGMENTS).chain(far).map(move |distance| SegmentNo::new(missing.get() + distance))
 }
 
-pub(super) struct RestoreCommand<'a> {
+pub(crate) struct RestoreCommand<'a> {
     command: &'a str,
     /// See [`Request::absent_codes`].
     absent_codes: &'a [u8],
@@ -78,7 +78,7 @@ pub(super) struct RestoreCommand<'a> {
 
 /// Stores in `repository` what the restore command of `request` has, as far as the request may need it. `continued`
 /// is where an earlier restore began, or paused.
-pub(super) async fn fetch_wal(
+pub(crate) async fn fetch_wal(
     repository: &Repository,
     request: &Request,
     command: &str,

@@ -10,9 +10,9 @@ use understudy_wal::{DecodedRecord, Record};
 
 use super::archive::{Archive, Stretch};
 use super::catalog::Catalog;
-use super::error::{Reachable, RestoreError};
 use super::scan::Scanned;
 use crate::repository::{BackupManifest, Listing, Repository};
+use crate::restore::error::{Reachable, RestoreError};
 
 /// The search for restore points ends when it has found this many.
 const RESTORE_POINTS_MAX: usize = 1_000;

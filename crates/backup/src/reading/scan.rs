@@ -7,11 +7,11 @@ use understudy_types::{Lsn, SegmentSize, TimelineHistory};
 use understudy_wal::DecodedRecord;
 
 use super::archive::{Archive, Stretch};
-use super::error::{Reachable, RestoreError};
 use crate::repository::{BackupManifest, Repository, RepositoryError};
+use crate::restore::error::{Reachable, RestoreError};
 
 /// What one segment contains.
-pub(super) struct Scanned<T> {
+pub(crate) struct Scanned<T> {
     pub found: Vec<T>,
     /// The last record that is undamaged.
     pub last: Option<Reachable>,

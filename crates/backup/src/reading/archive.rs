@@ -16,8 +16,8 @@ use understudy_wal::segment::{
 use understudy_wal::{DecodeError, DecodedRecord, Decoder};
 
 use super::command::{RestoreCommand, segments_after};
-use super::error::RestoreError;
 use crate::repository::{Repository, RepositoryError};
+use crate::restore::error::RestoreError;
 use crate::wal_copy::ReceivedWal;
 
 /// The size of the segments that are read ahead.
@@ -26,7 +26,7 @@ const AHEAD_SEGMENTS_MAX: u64 = 8;
 
 /// The archived WAL of one cluster.
 #[derive(Clone)]
-pub(super) struct Archive {
+pub(crate) struct Archive {
     pub repository: Repository,
     pub segment_size: SegmentSize,
     /// The timelines that are followed.
@@ -39,7 +39,7 @@ pub(super) struct Archive {
 
 /// A file in the archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Segment {
+pub(crate) struct Segment {
     pub name: String,
     number: SegmentNo,
     pub timeline: TimelineId,
@@ -51,7 +51,7 @@ pub(super) struct Segment {
 
 /// The archived WAL from a position on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Stretch {
+pub(crate) struct Stretch {
     pub from: Lsn,
     pub segments: Vec<Segment>,
     /// The name of the segment after the last one, if the archive has later ones.
@@ -76,7 +76,7 @@ impl Stretch {
 }
 
 /// WAL as it is sent to a standby: whole records with the segment header before them.
-pub(super) struct Chunk {
+pub(crate) struct Chunk {
     pub segment: String,
     pub start: Lsn,
     pub bytes: Bytes,

@@ -7,6 +7,8 @@
 //! 3. Its intact table files.
 //! 4. An empty store.
 
+pub mod intact;
+
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
@@ -22,10 +24,10 @@ use understudy_types::text::with_causes;
 use understudy_types::{Position, SystemId};
 use understudy_wal::OfflineLog;
 
-use super::RestoreError;
-use super::intact::{Intact, check_reaches, check_same_history, check_watermark, open_log, wal_fault};
-use super::journal::lock;
+use self::intact::{Intact, check_reaches, check_same_history, check_watermark, open_log, wal_fault};
 use crate::checkpoint;
+use crate::restore::RestoreError;
+use crate::restore::journal::lock;
 
 const BATCH_BYTES_MAX: u64 = 1 << 20;
 

@@ -22,19 +22,19 @@ use understudy_rules::succession::{Intent, Kind, Order, Way};
 use understudy_types::{RevisionBump, SystemId, TimelineHistory, TimelineId, run_blocking};
 use understudy_wal::segment::segment_file_name;
 
-use super::catalog::ArchivedHistory;
 use super::command_archive::{CommandArchive, Replayed};
-use super::error::RestoreError;
-use super::fetch::fetch_any;
-use super::journal::{Journal, Stage, begin, is_fetched, read_journal, remove_journal, write_journal};
-use super::plan::{plan_standby, resume};
-use super::replay::{apply_all, catch_up, continuation};
-use super::succession::{Settled, Succession};
-use super::{Progress, Request, describe, users};
 use crate::new_cluster::{self, NewCluster};
+use crate::reading::catalog::ArchivedHistory;
 use crate::repository::poll::{Poll, Watched};
 use crate::repository::successor::{Successor, SuccessorSearch};
 use crate::repository::{Conflict, Encryption, Repository, RepositoryError, latest_of};
+use crate::restore::error::RestoreError;
+use crate::restore::fetch::fetch_any;
+use crate::restore::journal::{Journal, Stage, begin, is_fetched, read_journal, remove_journal, write_journal};
+use crate::restore::plan::{plan_standby, resume};
+use crate::restore::replay::{apply_all, catch_up, continuation};
+use crate::restore::{Progress, Request, describe, users};
+use crate::succession::{Settled, Succession};
 
 /// How often the manifests are read, to learn of users that the repository lacks.
 const MANIFESTS_INTERVAL: Duration = Duration::from_secs(60);

@@ -19,7 +19,7 @@ use std::ops::RangeInclusive;
 use understudy_engine::RECORD_TIME_AHEAD_US_MAX;
 use understudy_wal::{DecodedRecord, Record};
 
-use super::error::{Reachable, RestoreError};
+use crate::restore::error::{Reachable, RestoreError};
 
 /// How much the clock of whoever searches may differ from a correct one, in microseconds.
 pub const CLOCK_ERROR_US_MAX: i64 = 60_000_000;

@@ -1,0 +1,7 @@
+//! Follows the archive of a cluster, without contact to its nodes.
+
+mod command_archive;
+pub mod recovery;
+pub mod source;
+
+pub use self::command_archive::{CommandArchive, Replayed, oldest_needed};
