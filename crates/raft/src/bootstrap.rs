@@ -33,6 +33,8 @@ pub struct IdentifyAnswer {
     pub segment_size: u64,
     /// It would create the cluster from a repository.
     pub restores: bool,
+    /// Of its cluster; empty if it does not tell.
+    pub members: Vec<NodeName>,
 }
 
 /// What a node with a list of initial members does next.
@@ -149,22 +151,30 @@ fn find_member_in_use(
 ) -> Option<String> {
     let used = initial.keys().filter_map(|name| answers.get(name).and_then(Option::as_ref)).find(|a| !a.empty)?;
     let name = &used.name;
-    Some(if used.system_id == SystemId::default() {
-        format!(
+    let cluster = used.system_id;
+    if cluster == SystemId::default() {
+        return Some(format!(
             "no new cluster is created, because {name} is not empty; if {name} is creating one with this node, just wait; \
              otherwise remove it from the list, or give it a new data directory and keep its old one"
-        )
+        ));
+    }
+
+    let add = command_for(cluster, format!("members add {}", initial.get(me).map_or("ADDRESS", String::as_str)));
+    let replace = format!(
+        "if this node was a member and lost its data directory, restore the directory, or run: {} (with --peer-address, \
+         if its address is a new one)",
+        command_for(cluster, format!("members replace {me}"))
+    );
+    let advice = if used.members.is_empty() {
+        format!("{replace}; if that cluster was restored or recovered without this node, run instead: {add}")
+    } else if used.members.contains(me) {
+        replace
     } else {
-        format!(
-            "no new cluster is created, because {name} belongs to cluster {}; if this node was a member and lost its data \
-             directory, restore the directory, or run: {} (with --peer-address, if its address \
-             is a new one); if that cluster was restored or recovered without this node, run instead: {}; this node then \
-             joins automatically",
-            used.system_id,
-            command_for(used.system_id, format!("members replace {me}")),
-            command_for(used.system_id, format!("members add {}", initial.get(me).map_or("ADDRESS", String::as_str)))
-        )
-    })
+        format!("that cluster has no member {me}, as after a restore; to add this node, run: {add}")
+    };
+    Some(format!(
+        "no new cluster is created, because {name} belongs to cluster {cluster}; {advice}; this node then joins automatically"
+    ))
 }
 
 /// Finds a member that an existing cluster has called, and explains why this prevents a new one.

@@ -135,6 +135,7 @@ fn parse_answer(answer: IdentifyResponse) -> Option<Answer> {
         initial_cluster: answer.initial_cluster.clone(),
         segment_size: answer.segment_size,
         restores: answer.restores,
+        members: answer.members.iter().filter_map(|name| name.parse().ok()).collect(),
     };
     Some(Answer {
         identity,

@@ -12,6 +12,7 @@ use understudy_raft::Control;
 use understudy_raft::bootstrap::format_initial_cluster;
 use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::state::Tags;
+use understudy_rules::state::rewind::Cause;
 use understudy_types::text::with_causes;
 use understudy_types::{ClusterVersion, SegmentSize, SystemId, WatchExt};
 
@@ -102,7 +103,11 @@ impl NodeHandles {
 
     /// What this node says to others that ask who it is.
     pub(super) fn identity(&self, segment_size: SegmentSize, known_system_id: SystemId) -> IdentifyResponse {
-        let in_raft = self.control.state().get().state.system_id;
+        let state = &self.control.state().get().state;
+        let mut rewinds = state.history.iter().filter_map(|entry| entry.rewind()).chain(state.pending_rewind());
+        let is_recovered = rewinds.rfind(|it| it.parent.is_some()).is_some_and(|it| it.cause == Cause::Recovery);
+        let fenced = state.predecessor.as_ref().filter(|it| is_recovered && it.standing.is_some());
+        let in_raft = state.system_id;
         let system_id = if in_raft == SystemId::default() { known_system_id } else { in_raft };
         let tags = self.tags.get();
         IdentifyResponse {
@@ -127,6 +132,8 @@ impl NodeHandles {
             // In this order, because the lock is released after the order is set.
             stopping: self.checking_stop.try_read().is_err() || self.stop_order.get().is_some(),
             greeting: None,
+            members: state.members.values().map(|member| member.name.to_string()).collect(),
+            recovered_from: fenced.map_or(0, |it| it.system_id.get()),
             called_by: self.mesh.strangers.cluster().get(),
             refuses_access: !self.config.exposure.suits_access(tls_mode(&self.machine.dialer)),
         }

@@ -20,6 +20,7 @@ fn answer(text: &str, id: u64) -> IdentifyAnswer {
         initial_cluster: format_initial_cluster(&initial()),
         segment_size: SEGMENT,
         restores: false,
+        members: Vec::new(),
     }
 }
 
@@ -142,4 +143,18 @@ fn a_member_or_its_call_proves_a_cluster() {
     assert!(!cluster_exists(&all()));
     assert!(cluster_exists(&changed("b", |answer| answer.system_id = SystemId::new(7))));
     assert!(cluster_exists(&changed("b", |answer| answer.called_by = SystemId::new(7))));
+}
+
+#[test]
+fn the_advice_names_only_the_command_that_the_existing_cluster_accepts() {
+    for (members, replaces, adds) in [("", true, true), ("a b", true, false), ("b", false, true)] {
+        let answers = changed("b", |b| {
+            b.empty = false;
+            b.system_id = SystemId::new(0xabc);
+            b.members = members.split_whitespace().map(name).collect();
+        });
+        let Decision::Wait { why } = decision("a", &answers) else { panic!("a must wait") };
+        assert_eq!(why.contains("members replace a"), replaces, "{why}");
+        assert_eq!(why.contains("members add a.example:5000"), adds, "{why}");
+    }
 }
