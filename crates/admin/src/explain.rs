@@ -34,6 +34,9 @@ impl Admin {
         self.door.admit(caller, "the explanation of an election", Need::Monitor)?;
         let view = self.node.view.get();
         let mut answer = explain(&view);
+        if view.is_fenced() {
+            answer.summary = format!("this cluster is fenced: {}; {}", crate::status::fenced(&view), answer.summary);
+        }
         for node in view.waiting.keys() {
             answer.summary += &format!("; {} {}", view.cluster.name_of(*node), view.absence_of(*node));
         }

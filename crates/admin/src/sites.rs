@@ -64,7 +64,7 @@ impl Admin {
     async fn dismiss(&self, system_id: SystemId) -> Result<Standing, RpcError> {
         let known = &self.node.mesh.fate;
         let before = match known.successors().standing_of(system_id) {
-            None => self.is_in_repository(system_id).await.then_some(Standing::Promoted),
+            None => self.standing_in_repository(system_id).await,
             known => known,
         };
         let Some(before) = before else {
@@ -95,11 +95,17 @@ impl Admin {
         Ok(before)
     }
 
-    /// An ordinary restore leaves no note, but standbys find its archive.
-    async fn is_in_repository(&self, other: SystemId) -> bool {
+    /// The primary may not have read a claim yet. An ordinary restore leaves no note, but standbys find its archive.
+    async fn standing_in_repository(&self, other: SystemId) -> Option<Standing> {
         let state = self.node.view.with(|view| view.recovery.is_none().then(|| Arc::clone(&view.cluster)));
-        let Some(state) = state.filter(|state| !is_self_or_ancestor(state, other)) else { return false };
-        Repository::clusters(&state.settings.archive_url).await.is_ok_and(|clusters| clusters.contains(&other))
+        let state = state.filter(|state| !is_self_or_ancestor(state, other))?;
+        if let Ok(repository) = Repository::of_state(&state, self.node.config.archive_key_file.as_deref())
+            && let Ok(fate) = repository.impatiently(repository.fate()).await
+            && let Some(standing) = fate.successors.standing_of(other)
+        {
+            return Some(standing);
+        }
+        Repository::clusters(&state.settings.archive_url).await.ok()?.contains(&other).then_some(Standing::Promoted)
     }
 
     /// Raft is asked even if nothing seems to change, because this node may be behind.
