@@ -1,22 +1,39 @@
 //! Makes a server with restored data, which belongs to no cluster, the primary of a new one.
 
-use understudy_api::error::RpcError;
+use tokio::time::{Instant, timeout_at};
+use understudy_api::error::{Reason, RpcError};
 use understudy_api::{convert, v1};
 use understudy_backup::follow::recovery::Promotion;
 use understudy_backup::repository::lineage::Parent;
 use understudy_backup::repository::{Encryption, Repository};
-use understudy_backup::succession::Settled;
+use understudy_backup::succession::{Settled, SuccessionError};
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::fate::Standing;
 use understudy_rules::state::rewind::Cause;
-use understudy_rules::succession::Kind;
+use understudy_rules::succession::{Intent, Kind};
 use understudy_types::text::without_credentials;
 use understudy_types::{RevisionBump, WatchExt};
 
 use crate::Admin;
 
+const PROMOTION: &str = "the promotion";
+
+/// `None` if the deadline comes first.
+async fn before<T>(deadline: Option<Instant>, work: impl Future<Output = T>) -> Option<T> {
+    match deadline {
+        Some(deadline) => timeout_at(deadline, work).await.ok(),
+        None => Some(work.await),
+    }
+}
+
 impl Admin {
-    pub async fn promote(&self, caller: &Caller, request: v1::PromoteRequest) -> Result<v1::PromoteResponse, RpcError> {
+    /// Answers by the `deadline`, and can be repeated.
+    pub async fn promote(
+        &self,
+        caller: &Caller,
+        request: v1::PromoteRequest,
+        deadline: Option<Instant>,
+    ) -> Result<v1::PromoteResponse, RpcError> {
         let v1::PromoteRequest { allow_data_loss, bump_revision, replace, no_archive } = request;
         let bump = (bump_revision != 0).then(|| RevisionBump::try_from(bump_revision)).transpose();
         let bump = bump.map_err(|error| RpcError::invalid_argument(error.to_string()))?;
@@ -24,19 +41,39 @@ impl Admin {
         // A server that still fetches its data does not know yet whether the archive has users.
         let mut views = self.node.view.subscribe();
         let known = async { views.wait_for(|view| view.recovery.is_none() || view.knows_users()).await.is_ok() };
-        self.node.stop_serving.run_until_cancelled(known).await;
-        let permit = self.door.admit(caller, "a promotion", Need::Admin)?;
-        let details = format!("allow_data_loss {allow_data_loss}, replace {replace}, no_archive {no_archive}");
-        if replace
-            && !no_archive
-            && let Some(outcome) = self.claim_later().await
-        {
-            return permit.audited(details, outcome.map_err(|why| RpcError::refused("the claim", &why)));
+        if before(deadline, self.node.stop_serving.run_until_cancelled(known)).await.is_none() {
+            return Err(RpcError::not_ready(PROMOTION, "it is still fetching its data"));
         }
 
-        let promotion = Promotion { accepts_loss: allow_data_loss, replaces: replace, is_copy: no_archive, bump };
-        let outcome = self.node.promoter.promote(promotion).await;
-        let Settled { cluster, is_complete, mut warnings } = permit.audited(details, outcome)?;
+        let permit = self.door.admit(caller, "a promotion", Need::Admin)?;
+        let details = format!("allow_data_loss {allow_data_loss}, replace {replace}, no_archive {no_archive}");
+        let intent = Intent::of(no_archive, replace);
+        let outcome = if self.node.view.with(|view| view.recovery.is_none()) {
+            let late = || Err(RpcError::not_ready("the claim", "the repository has not answered yet"));
+            before(deadline, self.promote_member(intent)).await.unwrap_or_else(late)
+        } else if replace && no_archive {
+            Err(RpcError::refused(PROMOTION, &SuccessionError::CopyReplaces.to_string()))
+        } else {
+            self.promote_data(Promotion { accepts_loss: allow_data_loss, intent, bump }, deadline).await
+        };
+        permit.audited(details, outcome)
+    }
+
+    async fn promote_data(
+        &self,
+        promotion: Promotion,
+        deadline: Option<Instant>,
+    ) -> Result<v1::PromoteResponse, RpcError> {
+        let Some(outcome) = before(deadline, self.node.promoter.promote(promotion, deadline)).await else {
+            let claim = self.node.view.with(|view| view.recovery.as_ref()?.claim);
+            let claim = claim.map(|claim| format!("; {claim}")).unwrap_or_default();
+            let message = format!(
+                "{PROMOTION} goes on, and waits for the last commits of the old cluster; repeat the call to get its result{claim}"
+            );
+            return Err(RpcError::new(Reason::NotReady, message));
+        };
+
+        let Settled { cluster, is_complete, mut warnings } = outcome?;
         let problems = warnings.extract_if(.., |(kind, _)| matches!(kind, Kind::Unreplayed | Kind::Guess));
         let problem = problems.map(|(_, text)| text).collect::<Vec<_>>().join("; ");
         Ok(v1::PromoteResponse {
@@ -52,6 +89,44 @@ impl Admin {
         })
     }
 
+    async fn promote_member(&self, intent: Option<Intent>) -> Result<v1::PromoteResponse, RpcError> {
+        if self.node.view.with(|view| view.cluster.history.is_empty() || view.cluster.pending_rewind().is_some()) {
+            return Err(RpcError::not_ready(PROMOTION, "its cluster is starting"));
+        }
+        if intent == Some(Intent::Replace)
+            && let Some(outcome) = self.claim_later().await
+        {
+            return outcome.map_err(|why| RpcError::refused("the claim", &why));
+        }
+        self.finished_promotion(intent).ok_or_else(|| {
+            RpcError::invalid_argument(
+                "this server is a member of a cluster, which elects its primary automatically; promote is for servers that \
+                 follow an archive or show a paused restore",
+            )
+        })
+    }
+
+    /// The answer to a repeated call. `None` unless this node has made the cluster with that intent, and is still its first primary.
+    fn finished_promotion(&self, intent: Option<Intent>) -> Option<v1::PromoteResponse> {
+        let view = self.node.view.get();
+        let cluster = &view.cluster;
+        let timeline = cluster.history.last().filter(|entry| entry.node == self.node.me.node_id)?;
+        let rewind = timeline.rewind().filter(|it| matches!(it.cause, Cause::Promotion | Cause::Restore))?;
+        let parent = Parent::of(&cluster.history)?;
+        let standing = cluster.predecessor.as_ref()?.standing;
+        let made_as = Intent::of(standing.is_none(), standing.is_some_and(Standing::fences));
+
+        let is_same = !view.is_fenced() && (intent.is_none() || intent == made_as);
+        is_same.then(|| v1::PromoteResponse {
+            system_id: cluster.system_id.to_string(),
+            old_system_id: parent.system_id.to_string(),
+            position: Some(parent.at.into()),
+            bump_revision: rewind.bump.map_or(0, RevisionBump::get),
+            warnings: vec!["this call has changed nothing; the log of the promotion says what may be lost".to_owned()],
+            ..v1::PromoteResponse::default()
+        })
+    }
+
     /// Fences the parent of this cluster, in the repository from which the data came. `None` if this cluster was made as a copy
     /// or a replacement, is fenced, or came from no repository.
     async fn claim_later(&self) -> Option<Result<v1::PromoteResponse, String>> {
@@ -60,8 +135,7 @@ impl Admin {
         let parent = Parent::of(&cluster.history)?;
         let rewind = cluster.history.iter().filter_map(|entry| entry.rewind()).rfind(|it| it.parent.is_some())?;
         let is_decided = cluster.predecessor.as_ref().is_some_and(|it| it.standing.is_none_or(Standing::fences));
-        let is_running = view.recovery.is_none() && cluster.pending_rewind().is_none() && !view.is_fenced();
-        if is_decided || !is_running || rewind.cause == Cause::Recovery {
+        if is_decided || view.is_fenced() || rewind.cause == Cause::Recovery {
             return None;
         }
 

@@ -395,6 +395,7 @@ pub fn recovery_status(view: &NodeView) -> Option<v1::RecoveryStatus> {
         position: applied.map(Into::into),
         last_commit_time: last_time_us.map(convert::timestamp_from_micros),
         problem: state.problem.clone().unwrap_or_default(),
+        claim: state.claim.map(|claim| claim.to_string()).unwrap_or_default(),
         last_seen_time: state.last_seen_ms.map(convert::timestamp_from_millis),
     })
 }

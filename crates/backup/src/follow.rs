@@ -1,7 +1,9 @@
 //! Follows the archive of a cluster, without contact to its nodes.
 
 mod command_archive;
+mod error;
 pub mod recovery;
 pub mod source;
 
 pub use self::command_archive::{CommandArchive, Replayed, oldest_needed};
+pub use self::error::FollowError;

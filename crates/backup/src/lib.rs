@@ -7,6 +7,7 @@
 //! | [`checkpoint`] | copies of this node's store that others can read while it changes |
 //! | [`own_history`] | keeps two histories of a cluster out of one repository |
 //! | [`new_cluster`] | turns restored data into that of a new cluster |
+//! | [`lock`] | locks a data directory for a command |
 //! | [`private`] | files that only their owner may read |
 //! | [`repository`] | stores archived WAL and base backups in a directory or a bucket, if wanted encrypted |
 //! | [`reading`] | finds and reads the backups, timelines and WAL in a repository |
@@ -22,6 +23,7 @@ pub mod archive;
 pub mod base_backup;
 pub mod checkpoint;
 pub mod follow;
+pub mod lock;
 pub mod new_cluster;
 pub mod own_history;
 pub mod private;

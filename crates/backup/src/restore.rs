@@ -4,7 +4,7 @@
 //! plan      the newest backup before the target, and the archived WAL after it; writes nothing
 //! fetch     the files of the backup into store/, and a WAL that begins where the backup ends
 //! replay    the archived WAL through the engine, exactly up to the target
-//! settle    with the old cluster, see `succession`; its last WAL may arrive only now
+//! settle    with the old cluster, see `succession`; without a target, what is archived meanwhile is replayed first
 //! finish    the data becomes that of a new cluster, see `new_cluster`; or the restore pauses
 //! ```
 //!
@@ -15,45 +15,50 @@
 
 pub(crate) mod error;
 pub(crate) mod fetch;
+mod finish;
 pub(crate) mod journal;
 mod one_history;
 mod outcome;
 pub(crate) mod plan;
 mod reader;
 pub(crate) mod replay;
+mod request;
 mod search;
 pub(crate) mod target;
 pub mod users;
 
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::{Engine, EngineConfig, RetentionSettings, SystemClock};
 use understudy_rules::access::Change;
-use understudy_rules::succession::{Intent, Order, Way};
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::data_dir::STORE;
-use understudy_types::{Lsn, NodeName, Position, RevisionBump, SegmentSize, SystemId, TimelineId, run_blocking};
+use understudy_types::text::with_causes;
+use understudy_types::{Lsn, Position, SegmentSize, SystemId, run_blocking};
 use understudy_wal::files::RealFiles;
 
 pub use self::error::{Late, Reachable, RestoreError};
 use self::fetch::{fetch_any, find_whole};
+use self::finish::{Replayed, renew};
 pub use self::journal::remove_journal;
-use self::journal::{Journal, Stage, begin, find_begun, is_fetched, lock, write_journal};
+use self::journal::{Journal, Stage, begin, find_begun, is_fetched, write_journal};
 pub use self::outcome::{Leftovers, Restored, WalEnd};
 use self::plan::{Plan, plan, resume};
 pub use self::reader::RestoredKeys;
 pub use self::replay::catch_up;
 use self::replay::replay;
+pub use self::request::{FollowedTimeline, Request, Then};
 pub use self::target::{Target, time_text};
+use crate::lock::lock;
 use crate::new_cluster::{self, NewCluster};
 use crate::reading::command::{Absent, Undelivered, fetch_wal};
-use crate::repository::{Encryption, Repository, RepositoryError};
-use crate::succession::{STEP_INTERVAL, Succession};
+use crate::repository::Repository;
+use crate::succession::{Claim, Succession, SuccessionError};
 
 /// A new cluster needs only the end of the replayed WAL.
 pub const REPLAY_RETENTION: RetentionSettings = RetentionSettings {
@@ -62,126 +67,6 @@ pub const REPLAY_RETENTION: RetentionSettings = RetentionSettings {
     max_wal_size_bytes: 512 << 20,
     checkpoint_timeout: Duration::from_secs(300),
 };
-
-/// Which timelines a restore follows after the backup.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FollowedTimeline {
-    /// All, up to the latest one.
-    Latest,
-    /// Those up to the one on which the backup was made.
-    Current,
-    /// Those up to this one. By naming it, the user also accepts a repository with two histories.
-    Numbered(TimelineId),
-    /// Those up to the one in the position of the target. A copied position is no choice between two histories.
-    OfTarget(TimelineId),
-}
-
-/// What to restore.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Request {
-    /// Of the repository.
-    pub url: String,
-    /// The cluster. `None` if the repository contains only one.
-    pub system_id: Option<SystemId>,
-    pub target: Target,
-    /// Whether the record that the target names is left out, or the records of the time that it names.
-    pub exclusive: bool,
-    pub timeline: FollowedTimeline,
-    /// The node whose archive has the WAL. `None` if the cluster has one archive.
-    #[serde(default)]
-    pub archive_of: Option<NodeName>,
-    /// A shell command that returns archived WAL. `None` if all of it is in the repository.
-    #[serde(skip)]
-    pub restore_command: Option<String>,
-    /// The exit codes, besides 1, with which the restore command says that the archive lacks a file.
-    #[serde(skip)]
-    pub absent_codes: Vec<u8>,
-    /// `None` if the repository is plain.
-    #[serde(skip)]
-    pub key_file: Option<PathBuf>,
-    /// See [`Repository::with_unfinished_dir`].
-    #[serde(skip)]
-    pub unfinished_dir: Option<PathBuf>,
-    /// The new cluster is a copy: it does not archive and makes no backups.
-    #[serde(default)]
-    pub no_archive: bool,
-    /// The new cluster fences the old one.
-    #[serde(skip)]
-    pub replaces: bool,
-    /// A replacement does not wait for the last commits of the old cluster.
-    #[serde(skip)]
-    pub accepts_loss: bool,
-    /// The request comes from the setting `restore_from`.
-    #[serde(skip)]
-    pub is_automatic: bool,
-    /// `None` if the revisions of the new cluster come from the clock.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bump_revision: Option<RevisionBump>,
-}
-
-impl Request {
-    /// Restores everything in the repository at `url`, which must contain only one cluster.
-    pub fn everything(url: String) -> Self {
-        Self {
-            url,
-            system_id: None,
-            target: Target::End,
-            exclusive: false,
-            timeline: FollowedTimeline::Latest,
-            archive_of: None,
-            restore_command: None,
-            absent_codes: Vec::new(),
-            key_file: None,
-            unfinished_dir: None,
-            no_archive: false,
-            replaces: false,
-            accepts_loss: false,
-            is_automatic: false,
-            bump_revision: None,
-        }
-    }
-
-    /// What the journal keeps.
-    fn stored(&self) -> Self {
-        Self {
-            restore_command: None,
-            absent_codes: Vec::new(),
-            key_file: None,
-            unfinished_dir: None,
-            replaces: false,
-            accepts_loss: false,
-            is_automatic: false,
-            ..self.clone()
-        }
-    }
-
-    fn succession(&self, then: Then, repository: &Repository) -> Succession {
-        let order = Order {
-            way: if self.is_automatic { Way::RestoreFrom } else { Way::Restore },
-            // Until its promotion, a paused restore affects nobody.
-            intent: Intent::of(self.no_archive || then == Then::Pause, self.replaces),
-            accepts_loss: self.accepts_loss,
-            has_target: self.target != Target::End || self.timeline != FollowedTimeline::Latest,
-        };
-        Succession::new(order, repository.clone(), self.key_file.clone())
-    }
-
-    /// Without `system_id`, the repository must contain only one cluster.
-    pub async fn repository(&self, system_id: Option<SystemId>) -> Result<Repository, RepositoryError> {
-        let repository =
-            Repository::of_cluster(&self.url, system_id, Encryption::with_key_file(self.key_file.as_deref())).await?;
-        Ok(repository.with_unfinished_dir(self.unfinished_dir.as_deref()))
-    }
-}
-
-/// What happens to the data when the target is reached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Then {
-    /// It becomes that of a new cluster.
-    Promote,
-    /// It stays as it is. A server shows it, and another restore may continue.
-    Pause,
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Phase {
@@ -195,6 +80,8 @@ pub enum Phase {
     /// Replays the WAL.
     Replaying,
     Finishing,
+    /// The same, once the old cluster is fenced.
+    Claimed(Claim),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -219,12 +106,10 @@ struct Start {
 impl Start {
     /// `begun` is the directory and its journal.
     async fn new(request: &Request, begun: Option<(&Path, Journal)>) -> Result<Self, RestoreError> {
-        // Once it was given, a copy does not archive because a later command lacks the option.
-        let no_archive = request.no_archive || begun.as_ref().is_some_and(|(_, journal)| journal.request.no_archive);
-        let bump_revision = request.bump_revision.or_else(|| begun.as_ref()?.1.request.bump_revision);
-        let request = Request { no_archive, bump_revision, ..request.clone() };
-        if no_archive && request.replaces {
-            return Err(RestoreError::CopyReplaces);
+        let mut request = request.clone();
+        if let Some((_, journal)) = &begun {
+            request.intent = journal.request.intent(request.intent)?;
+            request.bump_revision = request.bump_revision.or(journal.request.bump_revision);
         }
         let found = begun.as_ref().map(|(path, journal)| (*path, journal.data.old_system_id));
         let repository = request.repository(request.system_id.or(found.map(|(_, id)| id))).await?;
@@ -240,6 +125,11 @@ impl Start {
             paused => (None, paused.map(|journal| journal.data)),
         };
         Ok(Self { repository, request, interrupted, paused, regained })
+    }
+
+    fn succession(&self, then: Then) -> Succession {
+        let announced_as = self.interrupted.as_ref().and_then(|journal| journal.promoted_as);
+        Succession::new(self.request.order(then), self.repository.clone(), self.request.key_file.clone(), announced_as)
     }
 
     async fn plan(&self) -> Result<Plan, RestoreError> {
@@ -306,63 +196,57 @@ pub async fn restore(
         }
     }
     let start = Start::new(request, begun.map(|journal| (data_dir, journal))).await?;
+    let mut succession = start.succession(then);
+    succession.check().await?;
+    let outcome = Box::pin(run(start, &mut succession, then, data_dir, held, progress)).await;
+    outcome.map_err(|error| after_claim(error, &succession))
+}
+
+/// Adds the way back to an `error` after which the old cluster stays fenced.
+pub(crate) fn after_claim(error: RestoreError, succession: &Succession) -> RestoreError {
+    match succession.claim() {
+        Some(claim) if !matches!(error, RestoreError::Succession(_)) => {
+            SuccessionError::StaysFenced { why: with_causes(&error), claim }.into()
+        }
+        Some(_) | None => error,
+    }
+}
+
+/// `held` is the lock of `data_dir`, if it was needed before.
+async fn run(
+    start: Start,
+    succession: &mut Succession,
+    then: Then,
+    data_dir: &Path,
+    held: Option<File>,
+    progress: &watch::Sender<Progress>,
+) -> Result<Restored, RestoreError> {
     let (mut plan, absent) = start.collect_and_plan(data_dir, progress).await?;
     let _lock = held.map_or_else(|| lock(data_dir), Ok)?;
     let Start { request, interrupted, paused, regained, .. } = start;
     let mut journal = interrupted.map_or_else(|| begin(data_dir, &request, &plan, Stage::Restoring, &regained), Ok)?;
     if !is_fetched(data_dir) {
         fetch_any(&mut plan, &mut journal, &request, data_dir, progress).await?;
+        // A failover during the download may have taken back WAL of the plan. The last look reports an error.
+        let fetched = journal.data.clone();
+        if !request.order(then).has_target && renew(&mut plan, &mut journal, &request, &fetched).await.is_ok() {
+            write_journal(data_dir, &journal)?;
+        }
     }
-    let (mut restored, mut leftovers) = recover(&plan, &journal, data_dir, progress).await?;
+    let (cluster, leftovers) = recover(&plan, &journal, data_dir, progress).await?;
 
     // Only now, so that a backup which cannot be restored stops nobody.
-    let mut succession = request.succession(then, &plan.repository);
-    let finishing = async {
-        let is_complete = loop {
-            if then == Then::Pause {
-                let warnings = request.succession(then, &plan.repository).preview(&restored).await;
-                plan.warnings.extend(warnings);
-                break false;
-            }
-            progress.send_replace(Progress { phase: Phase::Finishing, ..Progress::default() });
-            if let Some(settled) = succession.step(restored.clone(), Vec::new(), &mut journal, data_dir).await? {
-                restored = settled.cluster;
-                plan.warnings.extend(settled.warnings.into_iter().map(|(_, text)| text));
-                break settled.is_complete;
-            }
-
-            tokio::time::sleep(STEP_INTERVAL).await;
-            if succession.expects_wal() {
-                // The old cluster may have had a failover.
-                let rest = self::plan(&plan.repository, &request, Some(&restored), &[]).await?;
-                journal.timeline = rest.archive.history.latest();
-                journal.data.history = rest.history;
-                write_journal(data_dir, &journal)?;
-                plan.archive = rest.archive;
-                (restored, leftovers) = recover(&plan, &journal, data_dir, progress).await?;
-            }
-        };
-
-        // The users may have changed since the restore began, which may have been in an earlier run.
-        let known = [users::newest(&plan.repository).await?, journal.data.access.clone()].into_iter();
-        let known = known.chain(paused.as_ref().map(|paused| paused.access.clone()));
-        restored.access = known.max_by_key(|access| (access.revision, !users::is_locked(access))).unwrap_or_default();
-        plan.warnings.extend(users::warnings(&plan.repository, &restored.access).await?);
-        journal.data = restored.clone();
-        restored.access = journal.access();
-        match then {
-            Then::Pause => write_journal(data_dir, &Journal { stage: Stage::Paused, ..journal })?,
-            Then::Promote => {
-                let (dir, created) = (data_dir.to_owned(), restored.clone());
-                run_blocking(move || new_cluster::create(&dir, &created)).await?;
-                remove_journal(data_dir)?;
-            }
+    let mut data = Replayed { request: &request, data_dir, progress, plan, journal, cluster, leftovers };
+    let is_complete = match then {
+        Then::Promote => Box::pin(data.settle(succession)).await?,
+        Then::Pause => {
+            data.plan.warnings.extend(succession.preview(&data.cluster).await);
+            false
         }
-        let outcome = Restored::new(restored, plan, paused.is_some(), &absent);
-        Ok::<_, RestoreError>(Restored { is_complete, leftovers: Some(leftovers), ..outcome })
     };
-    let outcome = Box::pin(finishing).await;
-    outcome.map_err(|error| succession.explain(error))
+    data.finish(then, paused.as_ref().map(|paused| paused.access.clone())).await?;
+    let outcome = Restored::new(data.cluster, data.plan, paused.is_some(), &absent);
+    Ok(Restored { is_complete, leftovers: Some(data.leftovers), ..outcome })
 }
 
 /// Finds out what [`restore`] would do, and writes nothing. Reads all WAL that would be replayed, but only the names of the
@@ -381,7 +265,7 @@ pub async fn dry_run(request: &Request, data_dir: Option<&Path>) -> Result<Resto
     let timeline = archive.history.timeline_at(Lsn::new(last.lsn.get().saturating_sub(1))).unwrap_or_default();
     let journal = Journal::new(&start.request, &plan, Stage::Restoring, &start.regained)?;
     let cluster = journal.cluster_at(Position::new(timeline, last.lsn), last.time_us)?;
-    plan.warnings.extend(start.request.succession(Then::Promote, &plan.repository).preview(&cluster).await);
+    plan.warnings.extend(start.succession(Then::Promote).preview(&cluster).await);
     Ok(Restored::new(cluster, plan, start.paused.is_some(), &Absent::new()))
 }
 

@@ -7,10 +7,10 @@
 //! 3. Its intact table files.
 //! 4. An empty store.
 
+mod error;
 pub mod intact;
 
 use std::fs::{self, File};
-use std::io::ErrorKind;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
@@ -24,10 +24,10 @@ use understudy_types::text::with_causes;
 use understudy_types::{Position, SystemId};
 use understudy_wal::OfflineLog;
 
+pub use self::error::SalvageError;
 use self::intact::{Intact, check_reaches, check_same_history, check_watermark, open_log, wal_fault};
 use crate::checkpoint;
-use crate::restore::RestoreError;
-use crate::restore::journal::lock;
+use crate::lock::lock;
 
 const BATCH_BYTES_MAX: u64 = 1 << 20;
 
@@ -58,16 +58,16 @@ impl Drop for Scratch {
 
 impl Salvage {
     /// An empty `end` means no upper bound.
-    pub fn open(data_dir: &Path, start: Bytes, end: Bytes) -> Result<Self, RestoreError> {
-        let has = |name| data_dir.join(name).try_exists().map_err(RestoreError::io("read", data_dir));
+    pub fn open(data_dir: &Path, start: Bytes, end: Bytes) -> Result<Self, SalvageError> {
+        let has = |name| data_dir.join(name).try_exists().map_err(SalvageError::io("read", data_dir));
         if !has(STORE)? && !has(WAL)? {
-            return Err(RestoreError::io("find a store or a WAL in", data_dir)(ErrorKind::NotFound.into()));
+            return Err(SalvageError::NoData { path: data_dir.to_owned() });
         }
         let held = lock(data_dir)?;
         // A checkpoint that the server has left may have files that the store has lost.
         let scratch = Scratch(data_dir.join(CHECKPOINTS).join("salvage"));
         checkpoint::remove(&scratch.0);
-        fs::create_dir_all(&scratch.0).map_err(RestoreError::io("create", &scratch.0))?;
+        fs::create_dir_all(&scratch.0).map_err(SalvageError::io("create", &scratch.0))?;
 
         let log = open_log(data_dir);
         let system_id = log.as_ref().map(OfflineLog::system_id).unwrap_or_default();
@@ -77,13 +77,13 @@ impl Salvage {
             Ok(Intact::CompleteWal { store_fault }) => (RocksStore::open(&config), Some(store_fault)),
             Ok(Intact::StoreAndWal) | Err(_) => (copy_store(data_dir, &config, &mut losses), None),
         };
-        let store = store.map_err(RestoreError::Salvage)?;
+        let store = store?;
 
         let system_id = store.system_id();
         let reached = match log.and_then(|log| check_same_history(&log, system_id, store.applied()).map(|()| log)) {
             Ok(log) => {
                 let watermark = check_watermark(data_dir);
-                let reached = replay(&log, watermark.is_ok(), &store, &mut losses).map_err(RestoreError::Salvage)?;
+                let reached = replay(&log, watermark.is_ok(), &store, &mut losses)?;
                 watermark.and(reached)
             }
             Err(why) => Err(why),
@@ -98,9 +98,9 @@ impl Salvage {
     }
 
     /// `None` after the last page. Earlier ones may be empty.
-    pub fn next_page(&mut self) -> Result<Option<Vec<Item>>, RestoreError> {
+    pub fn next_page(&mut self) -> Result<Option<Vec<Item>>, SalvageError> {
         let Some(rest) = self.rest.take() else { return Ok(None) };
-        let page = self.store.salvage(&rest).map_err(RestoreError::Salvage)?;
+        let page = self.store.salvage(&rest)?;
         self.rest = page.next.map(|start| KeyRange { start, ..rest });
         if let Some((keys, error)) = page.skipped {
             self.losses.push(format!("the keys {} are skipped: {}", range_text(&keys), with_causes(&error)));

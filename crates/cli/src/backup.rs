@@ -13,6 +13,7 @@ pub mod wal;
 use std::path::PathBuf;
 
 use understudy_backup::repository::Encryption;
+use understudy_rules::succession::Intent;
 use understudy_types::RevisionBump;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -45,6 +46,10 @@ pub struct IntentArgs {
 }
 
 impl IntentArgs {
+    pub fn get(self) -> Option<Intent> {
+        Intent::of(self.is_copy(), self.replace)
+    }
+
     pub fn is_copy(self) -> bool {
         self.copy || self.no_archive
     }

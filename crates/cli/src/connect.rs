@@ -23,7 +23,7 @@ const NODE_CA: &str = "UNDERSTUDY_TLS_CA";
 /// How a command connects. Flags override the environment, in which an empty variable counts as unset.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Connection {
-    ca: Option<PathBuf>,
+    pub ca: Option<PathBuf>,
     pub certificate: Option<(PathBuf, PathBuf)>,
     pub user: Option<String>,
     password: Option<Source>,

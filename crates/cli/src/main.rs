@@ -127,7 +127,7 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Verify(args) => {
             reach::report(connect().await?, async |client| verify::run(client, output, args).await).await
         }
-        Command::Recover(args) => recover::run(output, args, cli.global.expect_cluster).await,
+        Command::Recover(args) => recover::run(output, args, &cli.global).await,
         Command::Switchover(args) => switchover::run(&connect().await?, output, args).await,
         Command::Failover(args) => failover::run(&connect().await?, output, args).await,
         Command::Pause => failover::set_automatic(&connect().await?, output, false).await,

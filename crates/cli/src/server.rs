@@ -112,7 +112,7 @@ impl ServerArgs {
 }
 
 /// The environment variables that may contain settings.
-fn environment() -> BTreeMap<String, String> {
+pub fn environment() -> BTreeMap<String, String> {
     let ours = std::env::vars_os().filter_map(|(name, text)| {
         let name = name.into_string().ok()?;
         let is_setting = name.starts_with("UNDERSTUDY_") || name == "RUST_LOG";

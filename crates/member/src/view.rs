@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use understudy_api::error::{FENCED, Reason, RpcError};
 use understudy_backup::archive::{ArchivePlace, ArchiveStatus};
 use understudy_backup::repository::{Repository, RepositoryError};
+use understudy_backup::succession::Claim;
 use understudy_engine::Engine;
 use understudy_raft::Leadership;
 use understudy_rules::access::{self, Caller, Credentials, Denied, Name, Need, User};
@@ -75,11 +76,16 @@ pub struct RecoveryState {
     pub problem: Option<String>,
     /// The Unix time of the followed cluster's last sign of life.
     pub last_seen_ms: Option<i64>,
+    /// Of the promotion that is running.
+    pub claim: Option<Claim>,
 }
 
 impl RecoveryState {
     /// `cluster` is the one whose data the node has.
     pub fn describe(&self, cluster: SystemId) -> String {
+        if let Some(claim) = self.claim {
+            return format!("this server is being promoted, and waits for the old cluster; {claim}");
+        }
         let what = if self.is_paused { "shows a paused restore from" } else { "follows the archive" };
         format!(
             "this server {what} {}: to read the data, add --eventual; to make it a cluster that accepts writes, run: {}, or for a drill the same with --copy",
@@ -428,6 +434,7 @@ mod tests {
         let starting = NodeView::starting(NodeId::new(1));
         let recovery = Some(RecoveryState {
             last_seen_ms: None,
+            claim: None,
             url: String::new(),
             is_paused: true,
             has_restore_command: false,

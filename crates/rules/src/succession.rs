@@ -10,12 +10,16 @@
 
 use std::time::Duration;
 
+use understudy_types::Position;
+
 use crate::fate::Standing;
 
 /// The old primary reads its repository twice within this time.
 const ANSWER_MAX: Duration = Duration::from_secs(12);
 /// How long a cluster that has stopped its writes gets to archive the rest.
 const END_MAX: Duration = Duration::from_secs(30);
+/// How often the archive is replayed again before the last step. A cluster that runs may never stop adding to it.
+pub const LOOKS_MAX: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
@@ -77,6 +81,10 @@ pub enum Kind {
     Unreplayed,
     /// Another cluster has replaced the old one, and has run.
     Replaced,
+    /// Another cluster has fenced the old one, but is not known to have run.
+    Claimed,
+    /// An operator has lifted the fence of an earlier attempt with this data.
+    Dismissed,
     /// The notes say that later commits may be elsewhere, or cannot be read.
     Outdated,
     /// Only timestamps suggest that another cluster has taken over.
@@ -85,11 +93,11 @@ pub enum Kind {
     Unfinished,
     /// The demotion can still be taken back.
     Revocable,
-    /// What the last sign of life says about the loss.
+    /// What the last sign of life, a backup or a growing archive says about the loss.
     LastSeen,
     /// A majority of the old members has identified itself.
     MajorityAnswers,
-    /// A majority of their addresses accepts connections. With TLS, nothing more can be learned without a certificate.
+    /// A majority of their addresses accepts connections, but too few have identified themselves.
     MajorityListens,
     /// No commit depends on it.
     Notice,
@@ -137,12 +145,23 @@ impl Order {
             Kind::Unreplayed | Kind::Unfinished => true,
             // The setting may have been left in place since the last disaster.
             Kind::Replaced if self.way == Way::RestoreFrom => self.intent == Some(Intent::Replace),
+            // A server repeats its restore automatically, whereas a repeated command is a new order.
+            Kind::Dismissed => self.way == Way::RestoreFrom && self.intent == Some(Intent::Replace),
+            // The survivor would be fenced at its next start.
+            Kind::Replaced | Kind::Claimed if self.way == Way::Recover => self.intent != Some(Intent::Copy),
             // A restore can be repeated after its warning, but a promotion uses its standby up.
-            Kind::Replaced | Kind::Outdated | Kind::Guess => self.way == Way::Promote && self.takes_over(),
+            Kind::Replaced | Kind::Claimed | Kind::Outdated | Kind::Guess => {
+                self.way == Way::Promote && self.takes_over()
+            }
             Kind::Revocable | Kind::LastSeen | Kind::Notice => false,
         };
         needs_consent && !self.accepts_loss
     }
+}
+
+/// The finding after [`LOOKS_MAX`] looks that each found more WAL.
+pub fn still_growing(end: Position) -> (Kind, String) {
+    (Kind::LastSeen, format!("the old cluster is still archiving, and the new one lacks what follows {end}"))
 }
 
 pub fn decide(order: Order, evidence: Evidence) -> Verdict {
@@ -183,7 +202,8 @@ pub fn decide(order: Order, evidence: Evidence) -> Verdict {
         let advice = "give the first for a drill, and the second to keep the old cluster out";
         findings.push((Kind::Notice, format!("neither {flags} was given; {advice}")));
     }
-    let is_complete = has_ended && findings.iter().all(|(kind, _)| matches!(kind, Kind::Notice | Kind::Unreplayed));
+    let is_complete =
+        has_ended && findings.iter().all(|(kind, _)| matches!(kind, Kind::Notice | Kind::Dismissed | Kind::Unreplayed));
     let standing = match (order.way, order.intent) {
         (_, Some(Intent::Copy)) | (Way::Restore | Way::RestoreFrom, None) => None,
         // Nobody has named the repository, and the disk may be a copy. The old members are fenced at the survivor's address.

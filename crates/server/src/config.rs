@@ -37,6 +37,7 @@ pub use paths::{directory_repository, expand_home, repository};
 pub use permissions::check_permissions;
 pub(crate) use running::RunningConfig;
 pub use table::{SERVER_SETTINGS, ServerConfig, ServerKind, ServerSetting};
+pub use tls::find_certificates;
 pub use understudy_telemetry::LogFormat;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

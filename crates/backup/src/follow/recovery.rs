@@ -23,6 +23,7 @@ use understudy_types::{RevisionBump, SystemId, TimelineHistory, TimelineId, run_
 use understudy_wal::segment::segment_file_name;
 
 use super::command_archive::{CommandArchive, Replayed};
+use super::error::FollowError;
 use crate::new_cluster::{self, NewCluster};
 use crate::reading::catalog::ArchivedHistory;
 use crate::repository::poll::{Poll, Watched};
@@ -33,18 +34,17 @@ use crate::restore::fetch::fetch_any;
 use crate::restore::journal::{Journal, Stage, begin, is_fetched, read_journal, remove_journal, write_journal};
 use crate::restore::plan::{plan_standby, resume};
 use crate::restore::replay::{apply_all, catch_up, continuation};
-use crate::restore::{Progress, Request, describe, users};
+use crate::restore::{Progress, Request, after_claim, describe, users};
 use crate::succession::{Settled, Succession};
 
 /// How often the manifests are read, to learn of users that the repository lacks.
 const MANIFESTS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What an operator asks for.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Promotion {
     pub accepts_loss: bool,
-    pub replaces: bool,
-    pub is_copy: bool,
+    pub intent: Option<Intent>,
     pub bump: Option<RevisionBump>,
 }
 
@@ -265,7 +265,7 @@ impl Recovery {
             return Ok(());
         }
         let restore_command = self.command.as_ref().map(|archive| archive.command.clone());
-        let request = Request { restore_command, ..self.journal.request.clone() };
+        let request = Request { restore_command, ..self.journal.request.clone().into() };
         let mut plan = resume(&self.repository()?, &request, &self.journal).await?;
         fetch_any(&mut plan, &mut self.journal, &request, &self.data_dir, progress).await?;
         for warning in plan.warnings.into_iter().chain(plan.backup.doubt()) {
@@ -285,7 +285,7 @@ impl Recovery {
 
     /// Reads from the archive which timelines the old cluster has opened. Must precede [`Recovery::replay`], and the new
     /// history must be published in between, because reads need it.
-    pub async fn update_history(&mut self, engine: &Engine) -> Result<(), RestoreError> {
+    pub async fn update_history(&mut self, engine: &Engine) -> Result<(), FollowError> {
         let latest = latest_of(&self.journal.data.history);
         let (archived, url) = match &mut self.command {
             Some(command) => (command.history(engine, latest).await?, "the archive of restore_command".to_owned()),
@@ -293,7 +293,7 @@ impl Recovery {
         };
         let known = &self.journal.data.history;
         if let Some(conflict) = Conflict::between(&archived, known) {
-            return Err(RestoreError::OtherHistory { url, conflict });
+            return Err(RestoreError::OtherHistory { url, conflict }.into());
         }
         // The backup may be newer than the archive.
         if archived.len() <= known.len() {
@@ -301,18 +301,17 @@ impl Recovery {
         }
         self.timelines(&archived)?;
         self.journal.data.history = archived;
-        write_journal(&self.data_dir, &self.journal)
+        Ok(write_journal(&self.data_dir, &self.journal)?)
     }
 
-    async fn stored_history(&mut self, known: TimelineId) -> Result<Vec<HistoryEntry>, RestoreError> {
+    async fn stored_history(&mut self, known: TimelineId) -> Result<Vec<HistoryEntry>, FollowError> {
         let (repository, data) = (self.repository()?, &self.journal.data);
         match repository.check_archive().await {
             Err(RepositoryError::NoArchive { .. }) if !data.old_archive_command.is_empty() => {
-                let why = "the cluster archives with archive_command; start this server with --restore-command";
-                return Err(RestoreError::Unfollowable { why: why.to_owned() });
+                return Err(FollowError::NeedsCommand);
             }
             Err(RepositoryError::NoArchive { url }) => {
-                return Err(RestoreError::NoArchive { url, system_id: data.old_system_id });
+                return Err(FollowError::NoArchive { url, system_id: data.old_system_id });
             }
             checked => checked?,
         }
@@ -327,7 +326,7 @@ impl Recovery {
     }
 
     /// Replays what is archived after the WAL of `engine`. After that, it is an error if this history may be abandoned.
-    pub async fn replay(&mut self, engine: &Engine) -> Result<Replayed, RestoreError> {
+    pub async fn replay(&mut self, engine: &Engine) -> Result<Replayed, FollowError> {
         let history = Arc::new(self.timelines(&self.journal.data.history)?);
         let repository = self.repository()?;
         let replayed = match &mut self.command {
@@ -337,7 +336,7 @@ impl Recovery {
                 .map(|()| Replayed::All)?,
         };
         repository.check_undisputed().await?;
-        self.unusable_wal.clone().map_or(Ok(replayed), |why| Err(RestoreError::Unfollowable { why }))
+        self.unusable_wal.clone().map_or(Ok(replayed), |why| Err(FollowError::Unfollowable { why }))
     }
 
     /// Applies all WAL that `engine` has, and takes a step of the `attempt`, which is `None` at first. After `None`, the caller
@@ -349,19 +348,21 @@ impl Recovery {
         attempt: &mut Option<Succession>,
         findings: Vec<(Kind, String)>,
     ) -> Result<Option<Settled>, RestoreError> {
-        let Promotion { accepts_loss, replaces, is_copy, bump } = promotion;
+        let Promotion { accepts_loss, intent, bump } = promotion;
+        let intent = self.journal.request.intent(intent)?;
         let mut wanted = self.journal.clone();
-        wanted.request.no_archive |= is_copy;
+        wanted.request.no_archive = intent == Some(Intent::Copy);
         wanted.request.bump_revision = bump.or(wanted.request.bump_revision);
-        if wanted.request.no_archive && replaces {
-            return Err(RestoreError::CopyReplaces);
-        }
 
-        apply_all(engine).await?;
-        let intent = Intent::of(wanted.request.no_archive, replaces);
         let order = Order { way: Way::Promote, intent, accepts_loss, has_target: self.is_paused() };
-        let succession = attempt.get_or_insert(Succession::new(order, self.repository()?, self.key_file.clone()));
-        succession.step(describe(&wanted, engine)?, findings, &mut self.journal, &self.data_dir).await
+        let first = Succession::new(order, self.repository()?, self.key_file.clone(), self.journal.promoted_as);
+        let succession = attempt.get_or_insert(first);
+        let stepping = async {
+            apply_all(engine).await?;
+            succession.step(describe(&wanted, engine)?, findings, |id| self.journal.remember(id, &self.data_dir)).await
+        };
+        let outcome = stepping.await;
+        outcome.map_err(|error| after_claim(error, succession))
     }
 
     /// Makes the data that of `new`, which [`Recovery::take_over`] has returned. The engine must be closed.

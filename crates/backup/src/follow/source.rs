@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use understudy_types::{Lsn, SystemId, millis};
+use understudy_rules::succession::Way;
+use understudy_types::{Lsn, millis};
 
 use crate::repository::fate::{Fate, SEEN_INTERVAL, Seen};
 use crate::repository::{Repository, RepositoryError};
 use crate::restore::time_text;
+use crate::succession::rival_text;
 
 /// A cluster without a sign of life for this long counts as gone.
 const SILENCE_MAX: Duration = SEEN_INTERVAL.saturating_mul(5);
@@ -36,15 +38,10 @@ impl Source {
 
     /// Where the commits are that the repository at `url` will never get.
     fn later_commits(&self, url: &str) -> Option<String> {
-        let replaced = self.fate.successors.replacement().map(|successor| replaced_by(successor.system_id));
+        let replaced =
+            self.fate.successors.replacement().map(|successor| rival_text(Way::Promote, successor.system_id));
         replaced.or_else(|| self.seen.as_ref()?.departure_from(url))
     }
-}
-
-pub(crate) fn replaced_by(cluster: SystemId) -> String {
-    format!(
-        "cluster {cluster} has replaced this one; to get its commits, use a new --data-dir and --system-id {cluster}"
-    )
 }
 
 /// Tells when a standby falls behind, or can get nothing more.

@@ -10,8 +10,10 @@ use understudy_types::{Lsn, NodeName, RestorePointName, SystemId, TimelineId, co
 use understudy_wal::{TooNew, WalError};
 
 use super::target::{Target, time_text};
+use crate::lock::LockError;
 use crate::new_cluster::NewClusterError;
 use crate::repository::{BackupManifest, Conflict, RepositoryError};
+use crate::succession::SuccessionError;
 
 /// The end of what can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,10 +53,8 @@ impl std::fmt::Display for Reachable {
 
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    #[error("a copy cannot replace its cluster; leave out --replace, or restore again")]
-    CopyReplaces,
-    #[error("{0}")]
-    Refused(String),
+    #[error(transparent)]
+    Succession(#[from] SuccessionError),
     #[error(transparent)]
     Repository(#[from] RepositoryError),
     #[error("{url} contains no backup of cluster {system_id}; {}", other_clusters(*.system_id, .others))]
@@ -128,8 +128,6 @@ pub enum RestoreError {
     OtherHistory { url: String, conflict: Conflict },
     #[error("the archive has no timeline {asked}; the latest one is {latest}")]
     UnknownTimeline { asked: TimelineId, latest: TimelineId },
-    #[error("the archive cannot be followed further: {why}")]
-    Unfollowable { why: String },
     #[error("the timeline history of {url} is invalid: {reason}")]
     History { url: String, reason: String },
     #[error(
@@ -143,11 +141,6 @@ pub enum RestoreError {
     ArchiveOfNode { example: NodeName },
     #[error("{url} has no WAL that a node named {node} has archived; check --archive-of")]
     NoArchiveOf { node: NodeName, url: String },
-    #[error(
-        "{url} has no archived WAL of cluster {system_id}; check the URL, and that the cluster has this archive_url and \
-         archive_mode=on"
-    )]
-    NoArchive { url: String, system_id: SystemId },
     #[error(
         "WAL segment {segment} is missing in the archive, but later ones exist; to follow the cluster again, start with an \
          empty directory after the next backup; {KEEP_OLD_DIRECTORY}"
@@ -169,8 +162,8 @@ pub enum RestoreError {
     Standby { path: PathBuf },
     #[error("{} is not empty; choose an empty directory", path.display())]
     NotEmpty { path: PathBuf },
-    #[error("{} is in use by another restore or by a server; choose another directory", path.display())]
-    Locked { path: PathBuf },
+    #[error(transparent)]
+    Lock(#[from] LockError),
     #[error(
         "{} contains an unfinished restore of another target ({found}); repeat that command, or choose an empty directory",
         path.display()
@@ -207,8 +200,6 @@ pub enum RestoreError {
     Read(#[source] ReadError),
     #[error("{} has no finished or paused restore; if a server has made it a cluster, read that with --endpoints", path.display())]
     NotRestored { path: PathBuf },
-    #[error("cannot salvage the data")]
-    Salvage(#[source] StoreError),
     #[error("cannot close the restored data")]
     Stop(#[from] StopError),
     #[error(transparent)]

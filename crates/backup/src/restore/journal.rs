@@ -1,24 +1,23 @@
-//! The data directory of a restore: its lock, and the file `restoring`, from which the restore continues.
+//! The file `restoring`, from which a restore continues.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, TryLockError};
+use std::fs;
 use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use understudy_rules::access::{Access, Change};
 use understudy_rules::state::rewind::{Cause, Rewind};
-use understudy_types::data_dir::{LOCK, RESTORING, State, WAL_WATERMARK};
+use understudy_types::data_dir::{RESTORING, State, WAL_WATERMARK};
 use understudy_types::{Position, SystemId, TimelineId};
 use understudy_wal::files::{Files, RealFiles};
 use understudy_wal::placement;
 
-use super::Request;
 use super::error::{Reachable, RestoreError};
 use super::plan::Plan;
+use super::request::{Request, StoredRequest};
 use super::target::Limit;
 use crate::new_cluster::{self, NewCluster, parse_description, write_description};
-use crate::private;
 
 /// Whether a server may open the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +33,7 @@ pub(crate) enum Stage {
 /// The content of the file `restoring`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Journal {
-    pub request: Request,
+    pub request: StoredRequest,
     /// The id of the backup.
     pub backup: String,
     /// The last timeline that is followed.
@@ -64,8 +63,8 @@ pub(crate) fn find_begun(data_dir: &Path, request: &Request) -> Result<Option<Jo
         let may_continue = match journal.stage {
             // Another command may return the same WAL.
             Stage::Restoring => {
-                let Request { no_archive, bump_revision, .. } = journal.request;
-                journal.request == Request { no_archive, bump_revision, ..request.stored() }
+                let StoredRequest { no_archive, bump_revision, .. } = journal.request;
+                journal.request == StoredRequest { no_archive, bump_revision, ..request.stored() }
             }
             Stage::Paused => true,
             Stage::Following => return Err(RestoreError::Standby { path: data_dir.to_owned() }),
@@ -77,20 +76,6 @@ pub(crate) fn find_begun(data_dir: &Path, request: &Request) -> Result<Option<Jo
         return Err(RestoreError::OtherRestore { path: data_dir.to_owned(), found });
     }
     if listing.state() == State::Empty { Ok(None) } else { Err(RestoreError::NotEmpty { path: data_dir.to_owned() }) }
-}
-
-/// Locks the directory as a server does.
-pub(crate) fn lock(data_dir: &Path) -> Result<File, RestoreError> {
-    RealFiles.create_dir_all(data_dir).map_err(RestoreError::io("create", data_dir))?;
-    private::restrict(data_dir).map_err(RestoreError::io("protect", data_dir))?;
-    let path = data_dir.join(LOCK);
-    let opened = File::options().create(true).truncate(false).write(true).open(&path);
-    let file = opened.map_err(RestoreError::io("open", &path))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(RestoreError::Locked { path: data_dir.to_owned() }),
-        Err(TryLockError::Error(error)) => Err(RestoreError::io("lock", &path)(error)),
-    }
 }
 
 fn random_system_id() -> Result<SystemId, RestoreError> {
@@ -127,6 +112,12 @@ impl Journal {
             regained: regained.to_vec(),
             promoted_as: None,
         })
+    }
+
+    /// Must precede the first note in the repository that names the new cluster.
+    pub fn remember(&mut self, promoted_as: SystemId, data_dir: &Path) -> Result<(), RestoreError> {
+        self.promoted_as = Some(promoted_as);
+        write_journal(data_dir, self)
     }
 
     /// The users that are in force.

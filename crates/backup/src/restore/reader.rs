@@ -8,9 +8,9 @@ use understudy_engine::{Engine, Item};
 use understudy_store::{KeyRange, PageLimit, Scan};
 use understudy_types::{Position, SystemId, WatchExt};
 
-use super::journal::lock;
 use super::{RestoreError, open_engine};
 use crate::follow::recovery::Recovery;
+use crate::lock::lock;
 use crate::new_cluster;
 
 const PAGE: PageLimit = PageLimit { entries_max: 1_000, bytes_max: 1 << 20 };

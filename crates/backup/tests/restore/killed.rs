@@ -36,7 +36,9 @@ impl Wake for Inline {
 #[tokio::test(flavor = "multi_thread")]
 async fn child() {
     let [Ok(dir), Ok(request), Ok(reports)] = [DIR, REQUEST, REPORTS].map(std::env::var) else { return };
-    let (request, reports): (Request, usize) = (serde_json::from_str(&request).unwrap(), reports.parse().unwrap());
+    let (url, target) = serde_json::from_str(&request).unwrap();
+    let request = Request { target, ..Request::everything(url) };
+    let reports: usize = reports.parse().unwrap();
     let (progress, mut seen) = watch::channel(Progress::default());
     let counting = async move {
         for _ in 0..reports {
@@ -91,8 +93,7 @@ async fn a_restore_that_is_killed_at_any_moment_continues() {
     cluster.make_safe().await;
     cluster.archive().await;
     let last = cluster.made[45].position.lsn;
-    let request = Request { target: Target::Lsn(last), ..Request::everything(cluster.url()) };
-    let text = serde_json::to_string(&request).unwrap();
+    let text = serde_json::to_string(&(cluster.url(), Target::Lsn(last))).unwrap();
 
     let dir = tempfile::tempdir().unwrap();
     let mut kills = 0;

@@ -8,6 +8,7 @@ mod command_standby;
 mod damaged;
 mod exact;
 mod killed;
+mod meanwhile;
 mod outcome;
 mod received;
 mod recovery;

@@ -4,6 +4,7 @@ use tokio::sync::watch;
 use understudy_backup::restore::{
     FollowedTimeline, Late, Request, RestoreError, Target, Then, WalEnd, dry_run, restore,
 };
+use understudy_rules::succession::Intent;
 use understudy_types::TimelineId;
 
 use crate::cluster::Cluster;
@@ -51,7 +52,8 @@ async fn a_copy_without_an_archive_stays_so_when_it_is_continued() {
     let all = Request::everything(cluster.url());
     assert_eq!(dry_run(&all, Some(dir.path())).await.unwrap().cluster.settings.archive_url, cluster.url());
     assert_eq!(dir.path().read_dir().unwrap().count(), 0, "a dry run writes nothing");
-    for (request, then) in [(Request { no_archive: true, ..all.clone() }, Then::Pause), (all, Then::Promote)] {
+    for (request, then) in [(Request { intent: Some(Intent::Copy), ..all.clone() }, Then::Pause), (all, Then::Promote)]
+    {
         let settings = restore(&request, then, dir.path(), &progress).await.unwrap().cluster.settings;
         assert_eq!((settings.archive_url.as_str(), settings.backup_schedule.as_str()), ("", ""));
     }

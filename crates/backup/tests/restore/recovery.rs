@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use understudy_backup::follow::Replayed;
 use understudy_backup::follow::recovery::Recovery;
+use understudy_backup::follow::{FollowError, Replayed};
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::restore::{Progress, Request, RestoreError, Target, Then, restore};
 use understudy_engine::{Engine, SystemClock};
@@ -68,7 +68,7 @@ pub async fn open_data(dir: &Path) -> Engine {
     tokio::task::spawn_blocking(move || open(&dir, SYSTEM, Arc::new(SystemClock))).await.unwrap()
 }
 
-pub async fn catch_up(recovery: &mut Recovery, engine: &Engine) -> Result<(), RestoreError> {
+pub async fn catch_up(recovery: &mut Recovery, engine: &Engine) -> Result<(), FollowError> {
     recovery.update_history(engine).await?;
     while recovery.replay(engine).await? == Replayed::Part {}
     Ok(())

@@ -1,5 +1,6 @@
 //! `understudy promote`: makes restored data, or that of a standby of an archive, a cluster of its own.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -12,7 +13,7 @@ use crate::backup::carried::{CarriedOver, Life};
 use crate::backup::report::{FirstNode, archive_note, losses, next_steps};
 use crate::backup::{IntentArgs, RevisionArgs};
 use crate::exit::Exit;
-use crate::output::{print, print_json, print_note, value_or_dash};
+use crate::output::{one_line, print, print_json, print_note, value_or_dash};
 
 /// The pause between two requests for the status.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -31,7 +32,10 @@ pub async fn run(client: &Client, output: Output, timeout: Duration, args: Promo
     let before = client.status().await.into_iter().find_map(|node| node.answer.ok()).unwrap_or_default();
     let bump_revision = args.revisions.bump_revision.map_or(0, RevisionBump::get);
     let request = v1::PromoteRequest { allow_data_loss, bump_revision, replace, no_archive: args.intent.is_copy() };
-    let promoted = client.promote_with(request).await?;
+    let promoted = tokio::select! {
+        promoted = client.promote_with(request) => promoted?,
+        never = tell_of_claim(client), if replace => match never {},
+    };
     let v1::PromoteResponse { system_id, old_system_id, problem, .. } = &promoted;
 
     let mut warnings = promoted.warnings.clone();
@@ -43,10 +47,7 @@ pub async fn run(client: &Client, output: Output, timeout: Duration, args: Promo
     warnings.extend(tasks.map(|task| task.problem.clone()).filter(|task| !problem.contains(task)));
     match output {
         Output::Table if before.system_id == *system_id => {
-            print(&format!(
-                "cluster {system_id} exists already, so only its claim is new\n{}",
-                losses(false, &warnings)
-            ))?;
+            print(&format!("cluster {system_id} exists already\n{}", losses(false, &warnings)))?;
             return Ok(Exit::Done);
         }
         Output::Table => print(&text(&promoted, &before, &warnings))?,
@@ -92,6 +93,18 @@ pub async fn run(client: &Client, output: Output, timeout: Duration, args: Promo
         "the data belongs to the new cluster {system_id}, which does not accept writes yet: {why}"
     );
     Ok(Exit::Done)
+}
+
+/// An operator who interrupts the command must know that the old cluster is fenced.
+async fn tell_of_claim(client: &Client) -> Infallible {
+    loop {
+        sleep(PAUSE).await;
+        let recovery = client.status().await.into_iter().find_map(|node| node.answer.ok()?.recovery);
+        if let Some(recovery) = recovery.filter(|recovery| !recovery.claim.is_empty()) {
+            print_note(format!("the promotion goes on even without this command: {}", one_line(&recovery.claim)));
+            return std::future::pending().await;
+        }
+    }
 }
 
 fn text(promoted: &v1::PromoteResponse, before: &v1::StatusResponse, warnings: &[String]) -> String {

@@ -7,17 +7,18 @@ use serde_json::json;
 use understudy_api::convert::timestamp_from_micros;
 use understudy_backup::repository::fate::not_fenced;
 use understudy_backup::salvage::intact::Intact;
-use understudy_rules::fate::Standing;
-use understudy_rules::succession::Intent;
+use understudy_net::tls::TlsFiles;
+use understudy_rules::succession::{Intent, Order, Way};
+use understudy_server::config::find_certificates;
 use understudy_server::survivor::{ArchiveGain, Preview, Recovered, Survivor};
 use understudy_types::data_dir::IDENTITY;
 use understudy_types::{SystemId, command_for};
 
-use crate::args::Output;
+use crate::args::{Global, Output};
 use crate::backup::carried::{CarriedOver, Life};
 use crate::backup::report::{FirstNode, access_note, access_word, archive_note, losses, next_steps, shell_word};
 use crate::backup::{IntentArgs, KeyFileArgs, RevisionArgs};
-use crate::connect::expected;
+use crate::connect::{Connection, expected};
 use crate::exit::Exit;
 use crate::output::{one_line, print, print_json, print_note};
 
@@ -112,7 +113,7 @@ fn restore_command(survivor: &Survivor, system_id: SystemId, intent: Option<Inte
     ))
 }
 
-pub async fn run(output: Output, args: RecoverArgs, expected: Option<SystemId>) -> anyhow::Result<Exit> {
+pub async fn run(output: Output, args: RecoverArgs, global: &Global) -> anyhow::Result<Exit> {
     let dir = one_line(&args.data_dir.to_string_lossy());
     let path = args.data_dir.clone();
     anyhow::ensure!(
@@ -120,26 +121,33 @@ pub async fn run(output: Output, args: RecoverArgs, expected: Option<SystemId>) 
         "{dir} has no data of a member of a cluster: it is another directory, or was recovered already and its server can be started"
     );
     let key_file = args.key.archive_key_file.clone();
-    let survivor = tokio::task::spawn_blocking(move || Survivor::open(&path, key_file, args.without_users)).await??;
-    expected::check(expected, survivor.identity().system_id, &dir, "--data-dir")?;
+    let mut survivor =
+        tokio::task::spawn_blocking(move || Survivor::open(&path, key_file, args.without_users)).await??;
+    expected::check(global.expect_cluster, survivor.identity().system_id, &dir, "--data-dir")?;
     let settings = survivor.settings();
     anyhow::ensure!(
         !settings.archive_encryption || settings.archive_url.is_empty() || args.key.archive_key_file.is_some(),
         "the repository is encrypted, and may have commits that this node lacks: give --archive-key-file; if the key is lost, give a new one"
     );
 
+    let connection = Connection::of(global).unwrap_or_default();
+    let (cert, key) = connection.certificate.unzip();
+    let files = TlsFiles { cert, key, ca: connection.ca, crl: None };
+    survivor.certificates = find_certificates(&survivor.identity().name, files, crate::server::environment());
+
     let system_id = survivor.identity().system_id;
-    let intent = Intent::of(args.intent.is_copy(), args.intent.replace);
+    let intent = args.intent.get();
     let facts = Facts {
         name: survivor.identity().name.to_string(),
         others: survivor.others(),
         has_everything: survivor.has_everything(),
         restore: restore_command(&survivor, system_id, intent),
     };
-    let decided = survivor.decide(intent, args.intent.allow_data_loss).await;
+    let order = Order { way: Way::Recover, intent, accepts_loss: args.intent.allow_data_loss, has_target: false };
+    let decided = survivor.decide(order, None).await;
     if args.yes {
-        let (standing, warnings) = decided.map_err(anyhow::Error::msg)?;
-        recover(output, survivor, &facts, &args, standing, warnings).await?
+        decided?;
+        recover(output, survivor, &facts, &args, order).await?
     } else {
         let warnings = decided.map_or_else(|why| vec![format!("--yes would be refused: {why}")], |it| it.1);
         losses(false, &warnings).lines().for_each(print_note);
@@ -222,11 +230,10 @@ async fn recover(
     survivor: Survivor,
     facts: &Facts,
     args: &RecoverArgs,
-    standing: Option<Standing>,
-    mut warnings: Vec<String>,
+    order: Order,
 ) -> anyhow::Result<()> {
     let Facts { name, restore, .. } = facts;
-    let recovered = survivor.recover(standing, args.revisions.bump_revision).await;
+    let recovered = survivor.recover(order, args.revisions.bump_revision).await;
     let recovered = recovered.map_err(|error| match restore {
         Some(restore) => {
             let error = understudy_types::text::with_causes(&error);
@@ -234,7 +241,8 @@ async fn recover(
         }
         None => error.into(),
     })?;
-    let Recovered { cluster: new, intact, old_store, gain, leftovers } = recovered;
+    let Recovered { cluster: new, intact, old_store, gain, leftovers, mut warnings } = recovered;
+    let standing = new.predecessor.as_ref().and_then(|predecessor| predecessor.standing);
     let url = &new.settings.archive_url;
     warnings
         .extend(standing.map(|_| not_fenced(new.old_system_id, new.system_id, url, new.settings.archive_encryption)));

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use understudy_backup::restore::{
     FollowedTimeline, Phase, Progress, Request, Restored, Target, Then, dry_run, restore, time_text,
 };
+use understudy_rules::succession::Way;
 use understudy_types::keyword::spells;
 use understudy_types::{TimelineId, WatchReceiverExt};
 
@@ -16,7 +17,7 @@ use super::report::{AccessWord, access_word, dry_run_summary, summary};
 use crate::args::Output;
 use crate::backup::carried::CarriedOver;
 use crate::exit::Exit;
-use crate::output::{JsonPosition, print, print_json};
+use crate::output::{JsonPosition, print, print_json, print_note};
 
 /// What `-o json` prints.
 #[derive(Debug, Serialize)]
@@ -112,10 +113,9 @@ impl RestoreArgs {
             absent_codes: self.absent_exit_codes.clone(),
             key_file: self.key.archive_key_file.clone(),
             unfinished_dir: self.unfinished_dir.clone(),
-            no_archive: self.intent.is_copy(),
-            replaces: self.intent.replace,
+            intent: self.intent.get(),
             accepts_loss: self.intent.allow_data_loss,
-            is_automatic: false,
+            way: Way::Restore,
             bump_revision: self.revisions.bump_revision,
         }
     }
@@ -139,17 +139,24 @@ pub fn parse_then(text: &str) -> Result<Then, String> {
     }
 }
 
-/// Shows the progress on standard error, if that is a terminal.
+/// Shows the progress on standard error, if that is a terminal. A claim is told in any case.
 async fn show(mut seen: watch::Receiver<Progress>) {
     let style = "{msg}  {bar:30} {percent:>3}%  {bytes} of {total_bytes}  {binary_bytes_per_sec}  {eta} left";
     let style = ProgressStyle::with_template(style).expect("the template is well-formed");
     let without_end = ProgressStyle::with_template("{msg}  {bytes}  {binary_bytes_per_sec}").expect("well-formed");
     let (mut phase, mut bar) = (Phase::Planning, spinner(Phase::Planning));
+    let mut has_told_of_claim = false;
     while seen.changed().await.is_ok() {
         let progress = seen.get_and_update();
         if progress.phase != phase {
             bar.finish_and_clear();
             phase = progress.phase;
+            if let Phase::Claimed(claim) = phase
+                && !has_told_of_claim
+            {
+                print_note(claim.to_string());
+                has_told_of_claim = true;
+            }
             bar = spinner(phase);
             if progress.total > 0 {
                 bar.set_style(style.clone());
@@ -170,6 +177,7 @@ fn spinner(phase: Phase) -> ProgressBar {
         Phase::Fetching => "fetching the backup",
         Phase::Replaying => "replaying the wal",
         Phase::Finishing => "creating the new cluster",
+        Phase::Claimed(_) => "taking over from the old cluster",
     });
     bar.enable_steady_tick(std::time::Duration::from_millis(100));
     bar

@@ -12,25 +12,27 @@
 //! see [`understudy_backup::follow::recovery`].
 
 mod cleanup;
+mod promoter;
 mod publish;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot, watch};
-use understudy_api::error::RpcError;
+use tokio::sync::watch;
 use understudy_backup::follow::recovery::{Promotion, Recovery};
-use understudy_backup::follow::{CommandArchive, Replayed};
+use understudy_backup::follow::{CommandArchive, FollowError, Replayed};
 use understudy_backup::new_cluster::NewCluster;
 use understudy_backup::repository::RepositoryError;
 use understudy_backup::restore::{Progress, RestoreError};
 use understudy_backup::succession::{STEP_INTERVAL, Settled, Succession};
 use understudy_engine::Engine;
-use understudy_rules::succession::Kind;
+use understudy_rules::succession::{Kind, LOOKS_MAX, still_growing};
 use understudy_types::text::with_causes;
 use understudy_types::{SystemId, WatchExt, WatchReceiverExt, run_blocking};
 
 use self::cleanup::clean_up;
+use self::promoter::Callers;
+pub use self::promoter::Promoter;
 use crate::agent::close;
 use crate::directory::disk::format_mib;
 use crate::directory::identity::DataDirError;
@@ -42,8 +44,6 @@ use crate::node::{Ended, NodeHandles};
 
 /// How often to look for new WAL in the archive.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Requests for a promotion that wait for the first one.
-const PROMOTIONS_MAX: usize = 16;
 
 /// The archive that a new standby follows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,51 +59,24 @@ pub struct StandbyOf {
     pub cleanup_command: Option<String>,
 }
 
-/// An operator waits for the promotion.
-#[derive(Debug)]
-pub(crate) struct Request {
+/// A promotion that is running.
+struct Request {
     promotion: Promotion,
     attempt: Option<Succession>,
-    answer: oneshot::Sender<Result<Settled, RpcError>>,
+    /// How many rounds have found more WAL since the last step.
+    looks: usize,
 }
 
 impl Request {
-    fn answer(self, outcome: Result<Settled, RpcError>) {
-        if self.answer.send(outcome).is_err() {
-            tracing::debug!("a client did not wait for the promotion");
-        }
-    }
-}
-
-/// Asks the task of this module to promote the data. Clones ask the same task.
-#[derive(Debug, Clone)]
-pub struct Promoter(mpsc::Sender<Request>);
-
-impl Promoter {
-    pub(crate) fn new() -> (Self, mpsc::Receiver<Request>) {
-        let (requests, received) = mpsc::channel(PROMOTIONS_MAX);
-        (Self(requests), received)
-    }
-
-    /// Returns when the data belongs to the new cluster. The server then starts again, as its first member. A promotion
-    /// continues if the caller stops waiting. Without `accepts_loss`, the archive must be replayed to its end.
-    pub async fn promote(&self, promotion: Promotion) -> Result<Settled, RpcError> {
-        let (answer, promoted) = oneshot::channel();
-        if self.0.send(Request { promotion, attempt: None, answer }).await.is_err() {
-            return Err(RpcError::invalid_argument(
-                "this server is a member of a cluster, which elects its primary automatically; promote is for servers that \
-                 follow an archive or show a paused restore",
-            ));
-        }
-        let ended = "the server has ended; start it again, and check understudy status";
-        promoted.await.map_err(|_| RpcError::not_ready("the promotion", ended))?
+    fn new(promotion: Promotion) -> Self {
+        Self { promotion, attempt: None, looks: 0 }
     }
 }
 
 /// The task; see the module.
 pub(crate) struct RecoveryTask {
     node: Arc<NodeHandles>,
-    requests: mpsc::Receiver<Request>,
+    callers: Callers,
     /// `None` for a standby without data.
     recovery: Option<Recovery>,
 }
@@ -114,8 +87,8 @@ fn failed(error: RestoreError) -> NodeError {
 
 impl RecoveryTask {
     /// `recovery` is the data in the directory. Without it, the configuration must name an archive.
-    pub fn new(node: Arc<NodeHandles>, requests: mpsc::Receiver<Request>, recovery: Option<Recovery>) -> Self {
-        Self { node, requests, recovery }
+    pub fn new(node: Arc<NodeHandles>, callers: Callers, recovery: Option<Recovery>) -> Self {
+        Self { node, callers, recovery }
     }
 
     /// Runs until the node stops, or until its data belongs to a new cluster.
@@ -142,15 +115,14 @@ impl RecoveryTask {
             run_blocking(move || store.flush()).await.map_err(|error| failed(error.into()))?;
         }
         close(engine, store_in_use).await?;
-        let Some((request, promoted)) = promotion else { return Ok(Ended::Stopped) };
+        let Some(promoted) = promotion else { return Ok(Ended::Stopped) };
         recovery.promote(&promoted.cluster).await.map_err(failed)?;
         let NewCluster { system_id, old_system_id, end, .. } = &promoted.cluster;
         tracing::info!(%system_id, %old_system_id, %end, complete = promoted.is_complete, "the data belongs to a new cluster");
-        self.requests.close();
-        let others = std::iter::from_fn(|| self.requests.try_recv().ok());
-        for request in std::iter::once(request).chain(others) {
-            request.answer(Ok(promoted.clone()));
+        for (_, warning) in &promoted.warnings {
+            tracing::warn!("{warning}");
         }
+        self.callers.succeed(&promoted);
         Ok(Ended::Promoted)
     }
 
@@ -210,7 +182,7 @@ impl RecoveryTask {
     }
 
     /// Returns when a promotion is settled with the old cluster.
-    async fn follow(&mut self, recovery: &mut Recovery, engine: &Engine) -> (Request, Settled) {
+    async fn follow(&mut self, recovery: &mut Recovery, engine: &Engine) -> Settled {
         let node = Arc::clone(&self.node);
         let followed = recovery.repository().ok().filter(|_| !recovery.is_paused());
         let promoting = self.replay_until_promoted(recovery, engine);
@@ -230,11 +202,11 @@ impl RecoveryTask {
         }
     }
 
-    async fn replay_until_promoted(&mut self, recovery: &mut Recovery, engine: &Engine) -> (Request, Settled) {
+    async fn replay_until_promoted(&mut self, recovery: &mut Recovery, engine: &Engine) -> Settled {
         let mut inbox = Inbox::new(&self.node.config.data_dir);
         let mut requested: Option<Request> = None;
         let node = &self.node;
-        let requests = &mut self.requests;
+        let callers = &mut self.callers;
         let mut has_failed = false;
         loop {
             if let Some((request, _)) = inbox.take().await {
@@ -243,7 +215,7 @@ impl RecoveryTask {
                 inbox.end(&request, outcome).await;
             }
             if requested.is_none() && !recovery.has_news(engine, has_failed).await {
-                requested = tokio::time::timeout(CHECK_INTERVAL, requests.recv()).await.unwrap_or_default();
+                requested = callers.next(CHECK_INTERVAL).await.map(Request::new);
                 continue;
             }
             if requested.as_ref().is_some_and(|request| request.attempt.is_none()) {
@@ -254,6 +226,7 @@ impl RecoveryTask {
             let of_users = node.update_users(recovery).await.err();
             let replays =
                 of_users.is_none() || requested.as_ref().is_some_and(|request| request.promotion.accepts_loss);
+            let before = engine.wal().end();
             let replayed = if replays { node.catch_up(recovery, engine).await } else { Ok(Replayed::All) };
             let has_more = replayed == Ok(Replayed::Part);
             let problem = of_users.into_iter().chain(replayed.err()).reduce(|users, wal| format!("{users}; {wal}"));
@@ -266,7 +239,9 @@ impl RecoveryTask {
             let mut findings = Vec::from_iter(unreplayed.map(|why| (Kind::Unreplayed, why)));
             if has_more {
                 // The replay may never catch up, so no request waits for that.
-                requested = requested.or_else(|| requests.try_recv().ok());
+                if requested.is_none() {
+                    requested = callers.next(Duration::ZERO).await.map(Request::new);
+                }
                 findings.push((Kind::Unreplayed, format!("this server is still replaying the archive, at {end}")));
             } else {
                 let successor = recovery.successor().await;
@@ -274,20 +249,32 @@ impl RecoveryTask {
                 findings.extend(successor.filter(|it| it.has_taken_over).map(|it| (Kind::Guess, it.to_string())));
             }
 
-            // What was archived before the request is replayed.
+            // More may have been archived during the replay.
+            if let Some(request) = requested.as_mut().filter(|_| end != before && !has_more) {
+                request.looks += 1;
+                if request.looks < LOOKS_MAX {
+                    continue;
+                }
+                findings.push(still_growing(end));
+            }
+
             if let Some(mut request) = requested.take() {
-                match recovery.take_over(engine, request.promotion, &mut request.attempt, findings).await {
-                    Ok(Some(settled)) => return (request, settled),
+                let outcome = recovery.take_over(engine, request.promotion, &mut request.attempt, findings).await;
+                let claim = request.attempt.as_ref().and_then(Succession::claim);
+                node.show_claim(claim.filter(|_| outcome.is_ok()));
+                match outcome {
+                    Ok(Some(settled)) => return settled,
                     Ok(None) => {
                         tokio::time::sleep(STEP_INTERVAL).await;
                         // After a claim, giving up would leave no cluster that accepts writes.
-                        let has_claimed = request.attempt.as_ref().is_some_and(Succession::has_claimed);
-                        requested = (has_claimed || !request.answer.is_closed()).then_some(request);
+                        if claim.is_some() || !callers.end_if_cancelled() {
+                            requested = Some(Request { looks: 0, ..request });
+                        }
                     }
-                    Err(error) => request.answer(Err(RpcError::refused("the promotion", &with_causes(&error)))),
+                    Err(error) => callers.refuse(request.promotion, &error),
                 }
             } else if !has_more {
-                requested = tokio::time::timeout(CHECK_INTERVAL, requests.recv()).await.unwrap_or_default();
+                requested = callers.next(CHECK_INTERVAL).await.map(Request::new);
             }
         }
     }
@@ -319,6 +306,6 @@ impl NodeHandles {
             }
             recovery.replay(engine).await
         };
-        replaying.await.map_err(|error: RestoreError| with_causes(&error))
+        replaying.await.map_err(|error: FollowError| with_causes(&error))
     }
 }

@@ -16,17 +16,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use understudy_backup::new_cluster::{self, NewCluster};
-use understudy_backup::repository::without_key;
+use understudy_backup::repository::{Repository, without_key};
 use understudy_backup::restore::{Leftovers, Reachable};
 use understudy_backup::salvage::intact::{Intact, open_log};
 use understudy_backup::seed::swap;
+use understudy_backup::succession::{Inquiry, SuccessionError, gather, judge};
 use understudy_engine::{Engine, EngineConfig, RejoinError, SystemClock};
+use understudy_net::tls::ServerTls;
 use understudy_rules::failover::tolerance::is_last_writer;
-use understudy_rules::fate::{Fence, Standing};
+use understudy_rules::fate::Standing;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::rewind::{Cause, Rewind};
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
-use understudy_rules::succession::{Evidence, Intent, Kind, Order, Verdict, Way, decide};
+use understudy_rules::succession::{Intent, Kind, Order};
 use understudy_store::{RocksConfig, RocksStore, marked_damage};
 use understudy_types::data_dir::{DAMAGED, STORE, WAL_WATERMARK};
 use understudy_types::{Lsn, NodeName, RevisionBump, SystemId, TimelineHistory, TimelineId, run_blocking};
@@ -35,6 +37,7 @@ use understudy_wal::placement::check_link;
 
 pub use self::archive::ArchiveGain;
 use self::archive::OldArchive;
+use self::majority::Listeners;
 use crate::directory::identity::{DataDirError, Identity, SALVAGE, random_u64};
 use crate::directory::moves::{self, Proof};
 use crate::directory::opening::last_failure;
@@ -52,6 +55,8 @@ pub struct Survivor {
     state: ClusterState,
     /// Opens the repository if that is encrypted.
     key_file: Option<PathBuf>,
+    /// Those that may be the node's. They identify the servers at the addresses of the other members.
+    pub certificates: Vec<ServerTls>,
     /// The WAL may lack something that the node acknowledged.
     is_damaged: bool,
     sealed: TimelineId,
@@ -80,6 +85,7 @@ pub struct Recovered {
     pub gain: ArchiveGain,
     /// The error says why damaged data could not be listed. It is recovered nevertheless.
     pub leftovers: Result<Leftovers, String>,
+    pub warnings: Vec<String>,
 }
 
 impl Survivor {
@@ -104,7 +110,7 @@ impl Survivor {
         };
         let is_damaged = is_damaged || revert.is_some();
         let damage = last_failure(data_dir)?.or_else(|| marked_damage(&data_dir.join(STORE)));
-        Ok(Self { dir, state, key_file, is_damaged, sealed, damage, without_users })
+        Ok(Self { dir, state, key_file, certificates: Vec::new(), is_damaged, sealed, damage, without_users })
     }
 
     pub fn identity(&self) -> &Identity {
@@ -148,28 +154,34 @@ impl Survivor {
         Preview { last, intact, gain: ArchiveGain { users_unchecked: archive.users_unchecked, ..gain } }
     }
 
-    /// Returns what the old cluster is told and the warnings, or why it must not be recovered. Changes nothing.
+    /// Returns what the old cluster is told and the warnings, or why it must not be recovered. Changes nothing. `data` is the
+    /// cluster that would be made, once its data is complete.
     pub async fn decide(
         &self,
-        intent: Option<Intent>,
-        accepts_loss: bool,
-    ) -> Result<(Option<Standing>, Vec<String>), String> {
+        order: Order,
+        data: Option<&NewCluster>,
+    ) -> Result<(Option<Standing>, Vec<String>), SuccessionError> {
         let mut findings = Vec::new();
-        if intent != Some(Intent::Copy) {
-            findings.extend(majority::find(&self.state).await);
+        let mut known =
+            KnownFate::open(&RealFiles, self.dir.path(), self.state.system_id).unwrap_or_default().successors();
+        if order.intent != Some(Intent::Copy) {
+            let listeners = Listeners::find(&self.state, &self.certificates).await;
+            findings.extend(listeners.majority());
+            for successor in listeners.successors() {
+                known.learn(&successor);
+            }
         }
-        let known = KnownFate::open(&RealFiles, self.dir.path(), self.state.system_id).unwrap_or_default();
-        if let Some(word) = Fence::of(&self.state, &known.successors()).and_then(|fence| fence.lasting()) {
-            let why = format!("its cluster is {word}, so another one may have later commits, and accept writes");
-            findings.push((Kind::Outdated, why));
+        if self.state.demotion.is_some() {
+            let why = "its cluster is demoted, so another one may have later commits, and accept writes";
+            findings.push((Kind::Outdated, why.to_owned()));
         }
 
-        let order = Order { way: Way::Recover, intent, accepts_loss, has_target: false };
-        match decide(order, Evidence { findings, ..Evidence::default() }) {
-            Verdict::GoOn { standing, warnings, .. } => Ok((standing, warnings.into_iter().map(|it| it.1).collect())),
-            Verdict::Refuse(why) => Err(why),
-            Verdict::Ask | Verdict::Wait => unreachable!("a recovery has no handover"),
-        }
+        // The replay reports a repository that cannot be opened.
+        let key_file = self.key_file.as_deref();
+        let repository = Repository::of_state(&self.state, key_file).ok();
+        let inquiry = Inquiry { order, given: repository.as_ref(), key_file, known, data, announced_as: None };
+        findings.extend(gather(&inquiry).await.findings);
+        judge(order, findings)
     }
 
     /// What was found damaged in its data, some of which may be unreadable.
@@ -177,12 +189,9 @@ impl Survivor {
         self.damage.as_deref()
     }
 
-    /// Makes the data that of a new cluster, which the next start creates. `standing` comes from [`Survivor::decide`].
-    pub async fn recover(
-        mut self,
-        standing: Option<Standing>,
-        bump: Option<RevisionBump>,
-    ) -> Result<Recovered, NodeError> {
+    /// Makes the data that of a new cluster, which the next start creates. [`Survivor::decide`] must have agreed, and
+    /// is asked again before the last step.
+    pub async fn recover(mut self, order: Order, bump: Option<RevisionBump>) -> Result<Recovered, NodeError> {
         let (data_dir, identity) = (self.dir.path().to_owned(), self.identity().clone());
         if self.is_witness() {
             return Err(NodeError::CannotJoin { why: WITNESS.to_owned() });
@@ -216,7 +225,7 @@ impl Survivor {
             return Err(NodeError::CannotRecover(no_data(&data_dir, &identity.name)));
         }
 
-        let gain = archive.replay(&engine, &history).await;
+        let mut gain = archive.replay(&engine, &history).await;
         let end = engine.wal().end();
         history.retain(|entry| entry.switch.timeline <= end.timeline.max(self.state.timeline_history().latest()));
         let failed = |error: &dyn std::fmt::Display| NodeError::Failed(error.to_string());
@@ -235,7 +244,7 @@ impl Survivor {
             end,
             last_time_us,
             history,
-            settings: new_cluster::settings(&self.state.settings, standing.is_none()),
+            settings: new_cluster::settings(&self.state.settings, order.intent == Some(Intent::Copy)),
             old_archive_command: self.state.settings.archive_command.clone(),
             reason: rewind.reason(end),
             rewind: Some(rewind),
@@ -243,23 +252,34 @@ impl Survivor {
             access,
             predecessor: None,
         };
+        let leftovers = run_blocking(move || {
+            engine.stop().map_err(|error| NodeError::Failed(error.to_string()))?;
+            Ok::<_, NodeError>(Leftovers::read(&engine).map_err(|error| error.to_string()))
+        })
+        .await?;
+
+        // The replay may have taken hours.
+        if gain.problem.is_none() {
+            let archive = OldArchive::open(&self.state, self.key_file.as_deref()).await;
+            let rest = archive.preview(end.lsn, identity.segment_size).await;
+            gain.is_behind |= rest.is_behind;
+            gain.problem = rest.until.map(|until| format!("WAL up to {until} was archived meanwhile")).or(rest.problem);
+        }
+        let decided = self.decide(order, Some(&new)).await;
+        let (standing, warnings) = decided.map_err(|why| NodeError::CannotRecover(why.to_string()))?;
         let url = &self.state.settings.archive_url;
         let new = new.succeeding(standing, url, url);
 
-        let (path, described) = (data_dir, new.clone());
-        let leftovers = run_blocking(move || {
-            engine.stop().map_err(|error| NodeError::Failed(error.to_string()))?;
-            let leftovers = Leftovers::read(&engine).map_err(|error| error.to_string());
-            drop(engine);
-            swap::forget(&path)
-                .and_then(|()| swap::remove_forgotten(&path))
+        let described = new.clone();
+        run_blocking(move || {
+            swap::forget(&data_dir)
+                .and_then(|()| swap::remove_forgotten(&data_dir))
                 .map_err(|error| DataDirError::Swap(error.into()))?;
-            new_cluster::create(&path, &described).map_err(DataDirError::from)?;
-            Ok::<_, NodeError>(leftovers)
+            new_cluster::create(&data_dir, &described).map_err(DataDirError::from)
         })
         .await?;
         let gain = ArchiveGain { users_unchecked: archive.users_unchecked, ..gain };
-        Ok(Recovered { cluster: new, intact, old_store, gain, leftovers })
+        Ok(Recovered { cluster: new, intact, old_store, gain, leftovers, warnings })
     }
 }
 

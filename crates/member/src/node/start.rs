@@ -92,7 +92,7 @@ pub(super) fn recovery_state(config: &NodeConfig, data_dir: &DataDir) -> Option<
     let url = config.standby_of.as_ref().map(|archive| archive.url.clone());
     let url = url.or_else(|| Some(restored?.url().to_owned()))?;
     let has_restore_command = config.standby_of.as_ref().is_some_and(|archive| archive.restore_command.is_some());
-    Some(RecoveryState { url, is_paused, has_restore_command, problem: None, last_seen_ms: None })
+    Some(RecoveryState { url, is_paused, has_restore_command, problem: None, last_seen_ms: None, claim: None })
 }
 
 /// The directory that contains the Raft log of this process.

@@ -3,7 +3,7 @@
 use understudy_backup::restore::{Request, Target};
 use understudy_member::mesh::join::automatic::{AutoJoin, InitialRestore};
 use understudy_rules::settings::SETTINGS;
-use understudy_rules::succession::Intent;
+use understudy_rules::succession::{Intent, Way};
 
 use super::{ConfigError, ServerConfig};
 
@@ -57,9 +57,8 @@ impl ServerConfig {
             system_id: self.system_id,
             key_file: self.archive_key_file.clone(),
             target: target.unwrap_or(Target::End),
-            no_archive: self.restore_intent == Some(Intent::Copy) || self.turns_archive_off(),
-            replaces: self.restore_intent == Some(Intent::Replace),
-            is_automatic: true,
+            intent: if self.turns_archive_off() { Some(Intent::Copy) } else { self.restore_intent },
+            way: Way::RestoreFrom,
             ..Request::everything(url.to_string())
         };
 
@@ -109,6 +108,6 @@ mod tests {
 
         let request = restore("restore_to_time=1970-01-01T01:00:01+01:00 archive_url=").unwrap().request;
         assert_eq!(request.target, Target::Time(1_000_000));
-        assert!(request.no_archive);
+        assert_eq!(request.intent, Some(Intent::Copy));
     }
 }

@@ -153,7 +153,7 @@ fn variable_of(sources: &Sources, name: &str) -> Option<(String, String)> {
     Some((key, text.clone()))
 }
 
-fn merge_sources(sources: &Sources, checked: &mut Checked) -> BTreeMap<String, Given> {
+pub(super) fn merge_sources(sources: &Sources, checked: &mut Checked) -> BTreeMap<String, Given> {
     let named = sources.environment.get(FILE_VARIABLE).filter(|path| !path.is_empty());
     let path = sources.file.clone().or_else(|| Some(expand_home(Path::new(named?), &mut checked.warnings)));
     let mut given = path.map(|path| file::read(&path, &mut checked.errors)).unwrap_or_default();

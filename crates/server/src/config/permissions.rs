@@ -13,7 +13,7 @@ use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 use super::load::PATHS;
 use super::{Checked, ConfigError, file};
 
-const PACKAGE_DIR: &str = "/etc/understudy";
+pub(super) const PACKAGE_DIR: &str = "/etc/understudy";
 const PACKAGE_USER: &str = "understudy";
 
 /// Adds the paths that the server could not use. Does nothing if its user is unknown, or the caller is another user than root.

@@ -1,10 +1,14 @@
 //! The TLS settings of a server, and the check of their files.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use understudy_net::tls::{ServerFiles, ServerTls, TlsError, TlsFiles, TlsMode};
+use understudy_types::NodeName;
 
 use super::file::Given;
+use super::load::{Checked, Sources, merge_sources};
+use super::permissions::PACKAGE_DIR;
 use super::{ConfigError, ServerConfig};
 
 impl ServerConfig {
@@ -61,18 +65,44 @@ impl ServerConfig {
     }
 }
 
-/// Checks the files that a configuration file names. The name of the member may come from another source.
-pub(super) fn check_given(given: &BTreeMap<String, Given>) -> Result<(), ConfigError> {
+fn files_in(given: &BTreeMap<String, Given>) -> ServerFiles {
     let path = |name: &str| super::values::file(&given.get(name)?.text).ok()?;
     let base = TlsFiles { cert: path("tls_cert"), key: path("tls_key"), ca: path("tls_ca"), crl: path("tls_crl") };
-    let files = ServerFiles {
+    ServerFiles {
         base,
         shared_cert: given.get("tls_shared_cert").is_some_and(|given| super::values::switch(&given.text) == Ok(true)),
         member_ca: path("tls_member_ca"),
         member_certs: path("tls_member_certs"),
         public_cert: path("tls_public_cert"),
         public_key: path("tls_public_cert").and(path("tls_public_key")),
+    }
+}
+
+/// The certificates of the stopped member `name` that a command can find: in `of_command`, beside its CA where `understudy cert`
+/// puts them, in the server's variables, and in the configuration file of the package. Blocks on IO.
+pub fn find_certificates(
+    name: &NodeName,
+    of_command: TlsFiles,
+    environment: BTreeMap<String, String>,
+) -> Vec<ServerTls> {
+    let beside = |ending| Some(of_command.ca.as_ref()?.with_file_name(format!("node-{name}.{ending}")));
+    let beside_ca = TlsFiles { cert: beside("crt"), key: beside("key"), ..of_command.clone() };
+    let configured = |file| {
+        let sources = Sources { file, environment: environment.clone(), ..Sources::default() };
+        files_in(&merge_sources(&sources, &mut Checked::default()))
     };
+    let candidates = [
+        ServerFiles { shared_cert: true, ..of_command.into() },
+        beside_ca.into(),
+        configured(None),
+        configured(Some(Path::new(PACKAGE_DIR).join("understudy.toml"))),
+    ];
+    candidates.into_iter().filter_map(|files| ServerTls::load(files, TlsMode::Require, name).ok()).collect()
+}
+
+/// Checks the files that a configuration file names. The name of the member may come from another source.
+pub(super) fn check_given(given: &BTreeMap<String, Given>) -> Result<(), ConfigError> {
+    let files = files_in(given);
     if files.base.cert.is_none() || !files.recognizes_members() {
         return Ok(());
     }

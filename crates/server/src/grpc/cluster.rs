@@ -77,7 +77,8 @@ impl v1::cluster_server::Cluster for ClusterService {
     }
 
     async fn promote(&self, request: Request<v1::PromoteRequest>) -> Result<Response<v1::PromoteResponse>, Status> {
-        Ok(Response::new(self.admin.promote(&caller(&request)?, request.into_inner()).await?))
+        let call = Call::of(&request)?;
+        Ok(Response::new(self.admin.promote(&call.caller, request.into_inner(), call.deadline).await?))
     }
 
     async fn stop(&self, request: Request<v1::StopRequest>) -> Result<Response<v1::StopResponse>, Status> {

@@ -10,6 +10,7 @@ use understudy_backup::repository::Repository;
 use understudy_backup::repository::fate::SEEN_INTERVAL;
 use understudy_backup::repository::poll::Poll;
 use understudy_backup::repository::successor::Successor;
+use understudy_backup::succession::Claim;
 use understudy_engine::Engine;
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{HealthReport, NodeReport, WalReport};
@@ -47,6 +48,14 @@ impl NodeHandles {
         self.change_view(|view| {
             if let Some(state) = &mut view.recovery {
                 state.problem = problem;
+            }
+        });
+    }
+
+    pub(super) fn show_claim(&self, claim: Option<Claim>) {
+        self.change_view(|view| {
+            if let Some(state) = &mut view.recovery {
+                state.claim = claim;
             }
         });
     }

@@ -1,0 +1,123 @@
+//! The end of a restore: replays what was archived meanwhile, settles with the old cluster, and makes the new one.
+
+use std::path::Path;
+
+use tokio::sync::watch;
+use understudy_rules::access::Access;
+use understudy_rules::succession::{Kind, LOOKS_MAX, still_growing};
+use understudy_types::run_blocking;
+use understudy_types::text::with_causes;
+
+use super::journal::{Journal, Stage, remove_journal, write_journal};
+use super::plan::{Plan, plan};
+use super::{Leftovers, Phase, Progress, Request, RestoreError, Then, recover, users};
+use crate::new_cluster::{self, NewCluster};
+use crate::succession::{STEP_INTERVAL, Succession};
+
+/// Data that has reached the end of its plan.
+pub(super) struct Replayed<'a> {
+    pub request: &'a Request,
+    pub data_dir: &'a Path,
+    pub progress: &'a watch::Sender<Progress>,
+    pub plan: Plan,
+    pub journal: Journal,
+    pub cluster: NewCluster,
+    pub leftovers: Leftovers,
+}
+
+/// Plans afresh for `data`, because the old cluster may have gone on, and may have had a failover. Returns whether the
+/// archive has WAL after the data. The caller must write the journal before it replays that WAL.
+pub(super) async fn renew(
+    old: &mut Plan,
+    journal: &mut Journal,
+    request: &Request,
+    data: &NewCluster,
+) -> Result<bool, RestoreError> {
+    let Plan { archive, history, mut warnings, .. } = plan(&old.repository, request, Some(data), &[]).await?;
+    let has_more = archive.locate(data.end.lsn).await?.end() > data.end.lsn;
+
+    journal.timeline = archive.history.latest();
+    journal.data.history.clone_from(&history);
+    warnings.retain(|warning| !old.warnings.contains(warning));
+    old.warnings.extend(warnings);
+    old.history = history;
+    old.archive = archive;
+    Ok(has_more)
+}
+
+impl Replayed<'_> {
+    /// Returns whether the old cluster stays out, and the new one has all its commits.
+    pub async fn settle(&mut self, succession: &mut Succession) -> Result<bool, RestoreError> {
+        loop {
+            self.show(succession);
+            let findings = Vec::from_iter(self.look_again().await?);
+            let remember = |id| self.journal.remember(id, self.data_dir);
+            let settled = succession.step(self.cluster.clone(), findings, remember).await?;
+            self.show(succession);
+
+            if let Some(settled) = settled {
+                self.cluster = settled.cluster;
+                self.plan.warnings.extend(settled.warnings.into_iter().map(|(_, text)| text));
+                return Ok(settled.is_complete);
+            }
+            tokio::time::sleep(STEP_INTERVAL).await;
+        }
+    }
+
+    fn show(&self, succession: &Succession) {
+        let phase = succession.claim().map_or(Phase::Finishing, Phase::Claimed);
+        self.progress.send_replace(Progress { phase, ..Progress::default() });
+    }
+
+    /// Replays what was archived since the last look. Returns why the repository may still hold more.
+    async fn look_again(&mut self) -> Result<Option<(Kind, String)>, RestoreError> {
+        let order = self.request.order(Then::Promote);
+        if order.has_target {
+            return Ok(None);
+        }
+
+        for _ in 0..LOOKS_MAX {
+            let end = self.cluster.end;
+            match renew(&mut self.plan, &mut self.journal, self.request, &self.cluster).await {
+                Ok(true) => {
+                    write_journal(self.data_dir, &self.journal)?;
+                    (self.cluster, self.leftovers) =
+                        recover(&self.plan, &self.journal, self.data_dir, self.progress).await?;
+                }
+                Ok(false) => {}
+                Err(error) => {
+                    let kind = if order.takes_over() { Kind::Unreplayed } else { Kind::Outdated };
+                    let why = format!("the archive cannot be replayed after {end}: {}", with_causes(&error));
+                    return Ok(Some((kind, why)));
+                }
+            }
+            if self.cluster.end == end {
+                return Ok(None);
+            }
+        }
+        Ok(Some(still_growing(self.cluster.end)))
+    }
+
+    /// `earlier` are the users of the paused restore that this one continues.
+    pub async fn finish(&mut self, then: Then, earlier: Option<Access>) -> Result<(), RestoreError> {
+        // The users may have changed since the restore began, which may have been in an earlier run.
+        let known = [users::newest(&self.plan.repository).await?, self.journal.data.access.clone()];
+        let newest = known.into_iter().chain(earlier).max_by_key(|access| (access.revision, !users::is_locked(access)));
+        self.cluster.access = newest.unwrap_or_default();
+        self.plan.warnings.extend(users::warnings(&self.plan.repository, &self.cluster.access).await?);
+        self.journal.data = self.cluster.clone();
+        self.cluster.access = self.journal.access();
+
+        match then {
+            Then::Pause => {
+                self.journal.stage = Stage::Paused;
+                write_journal(self.data_dir, &self.journal)
+            }
+            Then::Promote => {
+                let (dir, created) = (self.data_dir.to_owned(), self.cluster.clone());
+                run_blocking(move || new_cluster::create(&dir, &created)).await?;
+                remove_journal(self.data_dir)
+            }
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! What is known about the old cluster. Every way to a new cluster asks [`gather`], which changes nothing.
+
+use std::path::Path;
+
+use understudy_rules::fate::{Standing, Successors};
+use understudy_rules::reads::reading::{self, judge};
+use understudy_rules::settings::{SETTINGS, Settings};
+use understudy_rules::state::timeline_history;
+use understudy_rules::succession::{Handover, Intent, Kind, Order, Way};
+use understudy_types::{SystemId, command_for, quoted, unix_ms};
+
+use crate::new_cluster::{self, NewCluster};
+use crate::repository::fate::{Ending, Fate, Outcome, Seen};
+use crate::repository::{Encryption, Repository, RepositoryError};
+use crate::restore::time_text;
+
+/// For so long after a demotion was taken back, a promotion probably belongs to it.
+const CANCELLED_RECENTLY_MS: i64 = 10 * 60 * 1_000;
+
+/// Each with a text for people.
+pub type Findings = Vec<(Kind, String)>;
+
+pub struct Inquiry<'a> {
+    pub order: Order,
+    /// The repository of the old cluster, or the mirror that the operator has named.
+    pub given: Option<&'a Repository>,
+    pub key_file: Option<&'a Path>,
+    /// The successors that a member knows without a repository.
+    pub known: Successors,
+    /// The cluster that would be made; `None` until its data is there.
+    pub data: Option<&'a NewCluster>,
+    /// The id under which the old cluster may have been told of the new one already.
+    pub announced_as: Option<SystemId>,
+}
+
+#[derive(Debug, Default)]
+pub struct Gathered {
+    pub findings: Findings,
+    /// The id that the new cluster must have: the announced one, unless that is dismissed.
+    pub(super) system_id: SystemId,
+    /// The repository has a claim of that id.
+    pub(super) has_claim: bool,
+    /// The `archive_url` of the old cluster; empty if it has none.
+    pub(super) original_url: String,
+    /// `None` if there is no handover, or if the repository cannot tell of it.
+    pub(super) handover: Option<Handover>,
+    /// The demotion for which the new cluster must compete with `demote --cancel`, and with other standbys.
+    pub(super) demotion: Option<u64>,
+    /// The settings at the recorded end of the old cluster.
+    pub(super) last_settings: Option<Settings>,
+}
+
+/// What a repository says about the fate of the old cluster.
+struct Notes {
+    fate: Fate,
+    seen: Option<Seen>,
+    /// Where demotions are decided.
+    deciding: Repository,
+}
+
+/// What cannot be read is a finding, too.
+pub async fn gather(inquiry: &Inquiry<'_>) -> Gathered {
+    let Inquiry { order, data, announced_as, .. } = *inquiry;
+    let original_url = data.map(|data| data.settings.archive_url.clone()).unwrap_or_default();
+    let mut gathered = Gathered { original_url, ..Gathered::default() };
+    let notes = gathered.read_notes(inquiry).await;
+
+    let mut successors = inquiry.known.clone();
+    for successor in notes.iter().flat_map(|notes| notes.fate.successors.all()) {
+        successors.learn(successor);
+    }
+    gathered.choose_id(&successors, announced_as, data);
+
+    if let Some(notes) = &notes
+        && let Err(error) = notes.deciding.impatiently(gathered.read_handover(inquiry, notes, &mut successors)).await
+    {
+        gathered.findings.push(unknown(&error));
+    }
+    gathered.note_rivals(order, &successors, notes.as_ref().map(|notes| &notes.deciding)).await;
+
+    if let (Some(notes), Some(given)) = (&notes, inquiry.given) {
+        let departure = notes.seen.as_ref().and_then(|seen| seen.departure_from(given.url()));
+        gathered.findings.extend(departure.map(|why| (Kind::Outdated, why)));
+        if let Some((seen, data)) = notes.seen.as_ref().zip(data) {
+            gathered.compare(order, seen, data);
+        }
+        if let Some(data) = data.filter(|_| !order.has_target && gathered.handover != Some(Handover::Ended)) {
+            gathered.findings.extend(further_backup(given, data).await.map(|why| (Kind::LastSeen, why)));
+        }
+    }
+    gathered
+}
+
+impl Inquiry<'_> {
+    /// The repository at `url`, the `archive_url` of the old cluster. Demotions are decided there, also for a standby that
+    /// follows a mirror. A restore uses only what it was given.
+    pub(super) fn original(&self, url: &str) -> Result<Repository, RepositoryError> {
+        match self.given {
+            Some(given) if given.is_at(url) => Ok(given.clone()),
+            Some(given) if self.order.way == Way::Promote && self.order.takes_over() => {
+                Repository::open(url, given.system_id(), Encryption::with_key_file(self.key_file))
+            }
+            Some(_) | None => {
+                let reason = "it is not the given repository".to_owned();
+                Err(RepositoryError::Store { action: "use", object: url.to_owned(), reason })
+            }
+        }
+    }
+}
+
+impl Gathered {
+    fn or_unknown<T>(&mut self, read: Result<T, RepositoryError>) -> Option<T> {
+        self.findings.extend(read.as_ref().err().map(unknown));
+        read.ok()
+    }
+
+    async fn read_notes(&mut self, inquiry: &Inquiry<'_>) -> Option<Notes> {
+        let given = inquiry.given?;
+        let mut fate = self.or_unknown(given.impatiently(given.fate()).await)?;
+        // A claim counts even if no content can be read, as without the key.
+        let seen = match given.impatiently(given.last_seen(&fate)).await {
+            Err(RepositoryError::Damaged { .. }) => None,
+            read => self.or_unknown(read).flatten(),
+        };
+        if let Some(seen) = &seen {
+            self.original_url.clone_from(&seen.archive_url);
+        }
+
+        // A mirror may be behind.
+        if !given.is_at(&self.original_url)
+            && let Ok(original) = inquiry.original(&self.original_url)
+            && let Ok(newer) =
+                original.impatiently(async { original.check_archive().await.and(original.fate().await) }).await
+        {
+            for successor in newer.successors.all() {
+                fate.successors.learn(successor);
+            }
+            fate.demotion = newer.demotion;
+            return Some(Notes { fate, seen, deciding: original });
+        }
+        Some(Notes { fate, seen, deciding: given.clone() })
+    }
+
+    fn choose_id(&mut self, successors: &Successors, announced_as: Option<SystemId>, data: Option<&NewCluster>) {
+        self.system_id = data.map(|data| data.system_id).unwrap_or_default();
+        match announced_as {
+            Some(id) if successors.is_dismissed(id) => {
+                let why = format!("an operator has let the old cluster go on, and dismissed the earlier attempt {id}");
+                self.findings.push((Kind::Dismissed, why));
+            }
+            Some(id) => self.system_id = id,
+            None => {}
+        }
+        self.has_claim = successors.standing_of(self.system_id) == Some(Standing::Replaces);
+    }
+
+    /// Adds the cluster that has won the last demotion to `successors`.
+    async fn read_handover(
+        &mut self,
+        inquiry: &Inquiry<'_>,
+        Notes { fate, deciding, .. }: &Notes,
+        successors: &mut Successors,
+    ) -> Result<(), RepositoryError> {
+        let takes_over = inquiry.order.takes_over() && !self.original_url.is_empty();
+        if let Some(demotion) = fate.demotion {
+            match deciding.outcome_of(demotion).await? {
+                Some(Outcome::Promoted(other)) if other != self.system_id => {
+                    successors.learn(&deciding.successor(other, Standing::Replaces));
+                }
+                Some(Outcome::Cancelled { time_ms }) => self.findings.extend(cancelled(time_ms).filter(|_| takes_over)),
+                Some(Outcome::Promoted(_)) | None => self.demotion = Some(demotion),
+            }
+        }
+        let Some(data) = inquiry.data.filter(|_| takes_over) else { return Ok(()) };
+
+        let (handover, ending) = match self.demotion {
+            Some(demotion) => (Handover::Demoted, Some(Ending::Demotion(demotion))),
+            None if fate.answered.contains(&self.system_id) => {
+                (Handover::Answered, Some(Ending::Claim(self.system_id)))
+            }
+            None if self.has_claim => (Handover::Asked, None),
+            None => (Handover::Unasked, None),
+        };
+        self.handover = Some(handover);
+        if let Some(ending) = ending
+            && let Some(ended) = deciding.end_of(ending).await?
+            && let Ok(history) = timeline_history(&data.history)
+            && judge(&history, data.end, ended.end) == reading::Verdict::Covered
+        {
+            self.last_settings = Some(new_cluster::settings(&ended.settings, false));
+            self.handover = Some(Handover::Ended);
+        }
+        Ok(())
+    }
+
+    async fn note_rivals(&mut self, order: Order, successors: &Successors, repository: Option<&Repository>) {
+        let own = self.system_id;
+        let (fencing, reported): (Vec<_>, Vec<_>) =
+            successors.undismissed().filter(|it| it.system_id != own).partition(|it| it.standing.fences());
+
+        for rival in fencing {
+            let (kind, last) = match repository {
+                Some(repository) => heir_of(repository, rival.system_id).await,
+                None => (Kind::Claimed, rival.system_id),
+            };
+            self.findings.push((kind, rival_text(order.way, last)));
+        }
+        if !reported.is_empty() && order.intent != Some(Intent::Copy) {
+            let ids = Vec::from_iter(reported.iter().map(|it| it.system_id.to_string())).join(", ");
+            let why = format!("other clusters were made from the old one, and may accept writes, too: {ids}");
+            self.findings.push((Kind::Notice, why));
+        }
+    }
+
+    /// Notes what the last sign of life of the old cluster proves the new one to lack.
+    fn compare(&mut self, order: Order, seen: &Seen, data: &NewCluster) {
+        let last_seen = format!("the old cluster was last seen at {}", time_text(seen.time_ms.saturating_mul(1_000)));
+        if seen.written > data.end.lsn {
+            let why = format!("{last_seen}, with WAL up to {} that the new one lacks", seen.written);
+            self.findings.push((Kind::LastSeen, why));
+        } else if order.takes_over() {
+            self.findings.push((Kind::LastSeen, last_seen));
+        }
+
+        // The settings of a survivor, and those at the recorded end, may be the newer ones.
+        let is_of_backup = order.way != Way::Recover && self.last_settings.is_none();
+        let Some(newest) = seen.settings.as_ref().filter(|_| is_of_backup) else { return };
+        let newest = new_cluster::settings(newest, data.settings.archive_url.is_empty());
+        let changed = SETTINGS.iter().filter(|setting| setting.get(&newest) != setting.get(&data.settings));
+        let words: String = changed.map(|it| format!(" {}={}", it.name, quoted(&it.get(&newest)))).collect();
+        if !words.is_empty() {
+            let set = command_for(self.system_id, format!("config set{words}"));
+            let why = format!("the settings are those of the backup; to get the later ones, run: {set}");
+            self.findings.push((Kind::Notice, why));
+        }
+    }
+}
+
+/// The last cluster in the chain of replacements that begins with `rival`, and whether it is known to have run.
+async fn heir_of(repository: &Repository, rival: SystemId) -> (Kind, SystemId) {
+    let last = repository.impatiently(repository.end_of_chain(rival)).await.map_or(rival, |(last, _)| last);
+    let has_run = repository.impatiently(repository.of_other(last).check_archive()).await.is_ok();
+    (if has_run { Kind::Replaced } else { Kind::Claimed }, last)
+}
+
+/// Backups may go on while no WAL is archived.
+async fn further_backup(repository: &Repository, data: &NewCluster) -> Option<String> {
+    let backups = match repository.impatiently(repository.backups()).await {
+        Ok(backups) => backups.readable,
+        Err(error) => return Some(format!("it is not known whether a backup has later commits: {error}")),
+    };
+    let further = backups.iter().filter(|it| it.at.timeline >= data.end.timeline && it.at.lsn > data.end.lsn);
+    let backup = further.max_by_key(|backup| backup.at)?;
+    Some(format!("backup {} has WAL up to {} that the new cluster lacks; a new restore has it", backup.id, backup.at))
+}
+
+fn unknown(error: &RepositoryError) -> (Kind, String) {
+    (Kind::Outdated, format!("it is not known what has become of the old cluster: {error}"))
+}
+
+pub(crate) fn rival_text(way: Way, rival: SystemId) -> String {
+    let advice = match way {
+        Way::Restore | Way::Promote => format!("to get its commits, use a new --data-dir and --system-id {rival}"),
+        Way::RestoreFrom => format!("to get its commits, set system_id to {rival}"),
+        Way::Recover => "use that cluster, or make sure that it is stopped permanently".to_owned(),
+    };
+    format!("cluster {rival} has replaced this one; {advice}")
+}
+
+fn cancelled(time_ms: i64) -> Option<(Kind, String)> {
+    let time = time_text(time_ms.saturating_mul(1_000));
+    let why = format!("the demotion was taken back at {time}, so the cluster accepts writes again");
+    (unix_ms().saturating_sub(time_ms) < CANCELLED_RECENTLY_MS).then_some((Kind::Outdated, why))
+}

@@ -1,0 +1,144 @@
+//! The old cluster and its operator go on while a restore runs.
+
+use std::path::Path;
+
+use tokio::sync::watch;
+use understudy_backup::restore::{Phase, Progress, Request, RestoreError, Restored, Then, dry_run, restore};
+use understudy_rules::fate::Standing;
+use understudy_rules::succession::{Intent, Way};
+use understudy_types::SystemId;
+
+use crate::cluster::{Cluster, content_of};
+use crate::recovery::commit;
+
+async fn archive_more(cluster: &mut Cluster) {
+    commit(cluster, 2).await;
+    cluster.switch_segment().await;
+    cluster.archive().await;
+}
+
+async fn production() -> Cluster {
+    let mut cluster = Cluster::start().await;
+    cluster.settings.archive_url = cluster.url();
+    cluster.back_up().await;
+    archive_more(&mut cluster).await;
+    cluster
+}
+
+fn replacement(cluster: &Cluster, way: Way) -> Request {
+    Request { intent: Some(Intent::Replace), way, ..Request::everything(cluster.url()) }
+}
+
+/// Holds the restore still in the first phase that `is_due`, until `meanwhile` is done.
+async fn restore_around(
+    request: &Request,
+    dir: &Path,
+    is_due: impl Fn(Phase) -> bool,
+    meanwhile: impl AsyncFnOnce(Phase),
+) -> Result<Restored, RestoreError> {
+    let (progress, mut seen) = watch::channel(Progress::default());
+    let mut restoring = Box::pin(restore(request, Then::Promote, dir, &progress));
+    let phase = tokio::select! {
+        biased;
+        seen = seen.wait_for(|progress| is_due(progress.phase)) => seen.unwrap().phase,
+        outcome = &mut restoring => panic!("{outcome:?}"),
+    };
+    meanwhile(phase).await;
+    restoring.await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wal_and_timelines_that_are_archived_meanwhile_are_restored() {
+    let mut cluster = production().await;
+    for due in [Phase::Fetching, Phase::Replaying] {
+        let dir = tempfile::tempdir().unwrap();
+        let request = Request::everything(cluster.url());
+        let go_on = async |_| {
+            archive_more(&mut cluster).await;
+            cluster.fail_over().await;
+            archive_more(&mut cluster).await;
+        };
+        let new = restore_around(&request, dir.path(), |phase| phase == due, go_on).await.unwrap().cluster;
+
+        let expected = cluster.content(&cluster.timelines(), |_| true);
+        assert!(content_of(dir.path().to_owned(), new.system_id, new.history).await == expected, "{due:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_that_reaches_further_than_the_archive_is_named() {
+    let mut cluster = production().await;
+    let dir = tempfile::tempdir().unwrap();
+    let request = Request::everything(cluster.url());
+    let back_up = async |_| {
+        commit(&mut cluster, 1).await;
+        cluster.back_up().await;
+    };
+    let restored = restore_around(&request, dir.path(), |phase| phase == Phase::Replaying, back_up).await.unwrap();
+    assert!(restored.warnings.concat().contains(&cluster.backups[1].id), "{:?}", restored.warnings);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn later_wal_that_cannot_be_used_is_named_and_stops_a_replacement() {
+    for intent in [Intent::Copy, Intent::Replace] {
+        let mut cluster = production().await;
+        let dir = tempfile::tempdir().unwrap();
+        let request = Request { intent: Some(intent), ..Request::everything(cluster.url()) };
+        let lose_history = async |_| {
+            cluster.fail_over().await;
+            archive_more(&mut cluster).await;
+            std::fs::remove_file(cluster.stored("wal/00000002.history")).unwrap();
+        };
+        let outcome = restore_around(&request, dir.path(), |phase| phase == Phase::Replaying, lose_history).await;
+
+        assert_eq!(outcome.is_ok(), intent == Intent::Copy);
+        let said = outcome.map_or_else(|error| error.to_string(), |restored| restored.warnings.concat());
+        assert!(said.contains("00000002.history is missing"), "{said}");
+        assert_eq!(cluster.repository.fate().await.unwrap().successors.replacement(), None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_lifted_fence_only_a_new_command_fences_again() {
+    let cluster = production().await;
+    let dir = tempfile::tempdir().unwrap();
+    let progress = watch::Sender::default();
+    let is_fenced = async || cluster.repository.fate().await.unwrap().successors.replacement().is_some();
+
+    let automatic = replacement(&cluster, Way::RestoreFrom);
+    let unfence = async |phase| {
+        let Phase::Claimed(claim) = phase else { unreachable!() };
+        assert!(is_fenced().await);
+        cluster.repository.note_successor(claim.new, Standing::Dismissed).await.unwrap();
+    };
+    let first = restore_around(&automatic, dir.path(), |phase| matches!(phase, Phase::Claimed(_)), unfence).await;
+    assert!(first.unwrap_err().to_string().contains("lifted the fence"));
+    let retry = restore(&automatic, Then::Promote, dir.path(), &progress).await;
+    assert!(retry.unwrap_err().to_string().contains("dismissed the earlier attempt"));
+    assert!(!is_fenced().await);
+
+    let command = Request { accepts_loss: true, ..replacement(&cluster, Way::Restore) };
+    restore(&command, Then::Promote, dir.path(), &progress).await.unwrap();
+    assert!(is_fenced().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_refuses_a_second_replacement_before_the_download_and_the_dry_run_says_so() {
+    let cluster = production().await;
+    let first = SystemId::new(2);
+    cluster.repository.note_successor(first, Standing::Replaces).await.unwrap();
+    cluster.repository.of_other(first).put_history(&cluster.history).await.unwrap();
+    let request = |way| Request { system_id: Some(cluster.repository.system_id()), ..replacement(&cluster, way) };
+
+    let warnings = dry_run(&request(Way::Restore), None).await.unwrap().warnings.concat();
+    assert!(warnings.contains("restore_from would refuse"), "{warnings}");
+
+    let dir = tempfile::tempdir().unwrap();
+    let progress = watch::Sender::default();
+    let error = restore(&request(Way::RestoreFrom), Then::Promote, dir.path(), &progress).await.unwrap_err();
+    assert!(error.to_string().ends_with("remove restore_intent"), "{error}");
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+    restore(&Request { intent: None, ..request(Way::RestoreFrom) }, Then::Promote, dir.path(), &progress)
+        .await
+        .unwrap();
+}

@@ -1,0 +1,175 @@
+//! The calls that ask for a promotion. A call that repeats a running promotion joins it, and begins no second one.
+
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout};
+use understudy_api::error::{Reason, RpcError};
+use understudy_backup::follow::recovery::Promotion;
+use understudy_backup::restore::RestoreError;
+use understudy_backup::succession::{Settled, SuccessionError};
+use understudy_types::text::with_causes;
+
+/// Calls that wait for a promotion. As many again may be queued.
+const CALLS_MAX: usize = 16;
+const PROMOTION: &str = "the promotion";
+
+#[derive(Debug)]
+struct Request {
+    promotion: Promotion,
+    deadline: Option<Instant>,
+    answer: oneshot::Sender<Result<Settled, RpcError>>,
+}
+
+impl Request {
+    /// A caller whose deadline has passed has not given up: it was told that the promotion goes on.
+    fn is_cancelled(&self) -> bool {
+        self.answer.is_closed() && self.deadline.is_none_or(|deadline| Instant::now() < deadline)
+    }
+}
+
+/// Asks the [task](super::RecoveryTask) to promote the data. Clones ask the same task.
+#[derive(Debug, Clone)]
+pub struct Promoter(mpsc::Sender<Request>);
+
+impl Promoter {
+    pub(crate) fn new() -> (Self, Callers) {
+        let (requests, queue) = mpsc::channel(CALLS_MAX);
+        (Self(requests), Callers { queue, waiting: Vec::new(), unheard: None })
+    }
+
+    /// Returns when the data belongs to the new cluster. The server then starts again, as its first member. The promotion
+    /// continues if the caller stops waiting at its `deadline`, or after the claim.
+    pub async fn promote(&self, promotion: Promotion, deadline: Option<Instant>) -> Result<Settled, RpcError> {
+        let ended = || RpcError::not_ready(PROMOTION, "the server is stopping or starting again");
+        let (answer, promoted) = oneshot::channel();
+        self.0.send(Request { promotion, deadline, answer }).await.map_err(|_| ended())?;
+        promoted.await.map_err(|_| ended())?
+    }
+}
+
+/// The other end of a [`Promoter`].
+pub(crate) struct Callers {
+    queue: mpsc::Receiver<Request>,
+    /// The first one has begun the running promotion.
+    waiting: Vec<Request>,
+    /// An operator has lifted the fence between two calls. The next one learns that, instead of fencing again.
+    unheard: Option<(Promotion, RpcError)>,
+}
+
+impl Callers {
+    /// The promotion to begin, if one is asked for within `patience`.
+    pub(super) async fn next(&mut self, patience: Duration) -> Option<Promotion> {
+        if self.waiting.is_empty() {
+            self.waiting.push(timeout(patience, self.queue.recv()).await.ok()??);
+        }
+        let promotion = self.waiting[0].promotion;
+        match self.unheard.take() {
+            Some((lifted, refusal)) if lifted == promotion => {
+                self.tell_lifted(promotion, refusal);
+                None
+            }
+            Some(_) | None => Some(promotion),
+        }
+    }
+
+    /// Ends the running promotion if its caller has given up, and returns whether it did.
+    pub(super) fn end_if_cancelled(&mut self) -> bool {
+        let is_cancelled = self.waiting.first().is_some_and(Request::is_cancelled);
+        if is_cancelled {
+            self.waiting.retain(|request| !request.is_cancelled());
+        }
+        is_cancelled
+    }
+
+    pub(super) fn refuse(&mut self, promotion: Promotion, error: &RestoreError) {
+        let why = with_causes(error);
+        let after_claim = RpcError::new(Reason::Refused, format!("{PROMOTION} has failed: {why}"));
+        if matches!(error, RestoreError::Succession(SuccessionError::Lifted { .. })) {
+            self.tell_lifted(promotion, after_claim);
+        } else if matches!(error, RestoreError::Succession(SuccessionError::StaysFenced { .. })) {
+            self.tell(promotion, &after_claim);
+        } else {
+            self.tell(promotion, &RpcError::refused(PROMOTION, &why));
+        }
+    }
+
+    fn tell_lifted(&mut self, promotion: Promotion, refusal: RpcError) {
+        if !self.tell(promotion, &refusal) {
+            self.unheard = Some((promotion, refusal));
+        }
+    }
+
+    /// Answers all calls for `promotion`, and returns whether any caller was still waiting.
+    fn tell(&mut self, promotion: Promotion, refusal: &RpcError) -> bool {
+        self.waiting.retain(|request| !request.answer.is_closed());
+        while self.waiting.len() < CALLS_MAX
+            && let Ok(request) = self.queue.try_recv()
+        {
+            if !request.answer.is_closed() {
+                self.waiting.push(request);
+            }
+        }
+
+        let mut is_heard = false;
+        for request in self.waiting.extract_if(.., |request| request.promotion == promotion) {
+            is_heard |= request.answer.send(Err(refusal.clone())).is_ok();
+        }
+        if !is_heard {
+            tracing::warn!(%refusal, "a promotion has failed after its caller stopped waiting");
+        }
+        is_heard
+    }
+
+    pub(super) fn succeed(mut self, settled: &Settled) {
+        self.queue.close();
+        let queued = std::iter::from_fn(|| self.queue.try_recv().ok());
+        for request in self.waiting.into_iter().chain(queued) {
+            if request.answer.send(Ok(settled.clone())).is_err() {
+                tracing::debug!("a client did not wait for the promotion");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::SystemId;
+
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(1);
+
+    async fn call(promoter: &Promoter, has_deadline: bool) -> Option<RpcError> {
+        let deadline = has_deadline.then(|| Instant::now() + PATIENCE);
+        timeout(PATIENCE, promoter.promote(Promotion::default(), deadline)).await.ok()?.err()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_deadline_does_not_cancel_a_promotion() {
+        for has_deadline in [false, true] {
+            let (promoter, mut callers) = Promoter::new();
+            call(&promoter, has_deadline).await;
+            assert!(callers.next(PATIENCE).await.is_some());
+            assert_eq!(callers.end_if_cancelled(), !has_deadline);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_repeated_call_fences_again_until_a_caller_has_learned_of_the_lifted_fence() {
+        let (promoter, mut callers) = Promoter::new();
+        for _ in 0..CALLS_MAX * 2 {
+            call(&promoter, true).await;
+        }
+        let running = callers.next(PATIENCE).await.unwrap();
+        callers.refuse(running, &SuccessionError::Lifted { old: SystemId::new(1) }.into());
+        assert_eq!(callers.next(PATIENCE).await, None);
+
+        let (answer, next) = tokio::join!(call(&promoter, true), callers.next(PATIENCE));
+        assert!(answer.unwrap().message.contains("lifted the fence"));
+        assert_eq!(next, None);
+
+        call(&promoter, true).await;
+        assert_eq!(callers.next(PATIENCE).await, Some(running));
+    }
+}
