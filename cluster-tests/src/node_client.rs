@@ -75,6 +75,11 @@ impl NodeClient {
         Err(Status::internal("the verification has ended without a report"))
     }
 
+    pub async fn promote(&self, request: v1::PromoteRequest) -> Result<v1::PromoteResponse, Status> {
+        let mut cluster = self.cluster.clone();
+        self.bounded(request, async |request| cluster.promote(request).await).await
+    }
+
     pub async fn history(&self) -> Result<v1::HistoryResponse, Status> {
         let mut cluster = self.cluster.clone();
         self.bounded(v1::HistoryRequest {}, async |request| cluster.history(request).await).await

@@ -8,6 +8,7 @@ mod checks;
 mod command_standby;
 mod dump;
 pub mod encryption;
+mod evidence;
 mod fences;
 mod new_life;
 pub mod receive;

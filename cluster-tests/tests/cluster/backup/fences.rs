@@ -7,9 +7,10 @@ use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::etcd::post;
 use cluster_tests::node_client::{put_request, random_request_id, refusal};
 use cluster_tests::view::View;
-use cluster_tests::wait::eventually;
+use cluster_tests::wait::{eventually, until};
 use serde_json::{Value, json};
-use understudy_api::v1::Consistency;
+use understudy_api::error::Reason;
+use understudy_api::v1::{Consistency, PromoteRequest};
 
 use super::archive::Archive;
 use super::encryption::restored_keys;
@@ -18,7 +19,7 @@ use crate::membership::members::{at, recover, refused_at};
 use crate::steps;
 
 /// Nothing is archived unless a test has that done.
-async fn with_backup(options: &Options) -> Result<(Cluster, Archive)> {
+pub async fn with_backup(options: &Options) -> Result<(Cluster, Archive)> {
     let cluster = Cluster::start(options).await?;
     let archive = Archive::begin(&cluster).await?;
     at(&cluster, &["put", "first", "value"]).await?;
@@ -28,7 +29,7 @@ async fn with_backup(options: &Options) -> Result<(Cluster, Archive)> {
     Ok((cluster, archive))
 }
 
-fn one_node() -> Options {
+pub fn one_node() -> Options {
     Options { names: vec!["n1".to_owned()], ..Options::default() }
 }
 
@@ -179,6 +180,8 @@ async fn members_remember_a_recovery_and_pass_it_on_until_one_of_them_lifts_the_
     cluster.kill9_all()?;
     recover(&mut cluster, "n3").await?;
     let new = cluster.client("n3", WAIT_MAX).status().await?.system_id;
+    let second = understudy(&["recover", "--yes", "--data-dir", &cluster.data_dir("n2").to_string_lossy()]).await;
+    ensure!(second.as_ref().is_err_and(|error| error.to_string().contains(&new)), "{second:?}");
 
     cluster.start_node("n1")?;
     cluster.wait_for_log("n1", "this cluster was replaced").await?;
@@ -262,7 +265,7 @@ async fn restore(url: &str, into: &Cluster, flags: &[&str]) -> Result<Value> {
     Ok(serde_json::from_str(&said)?)
 }
 
-fn shell(cluster: &Cluster, line: &str) -> Result<()> {
+pub fn shell(cluster: &Cluster, line: &str) -> Result<()> {
     let output = std::process::Command::new("sh").args(["-ec", line]).current_dir(cluster.dir()).output()?;
     ensure!(output.status.success(), "{line}: {output:?}");
     Ok(())
@@ -365,6 +368,7 @@ async fn beside_a_running_majority_only_a_copy_is_recovered() -> Result<()> {
         let refusal = recover("--replace").await.err().context("it was recovered")?.to_string();
         ensure!(refusal.contains("a majority of cluster"), "{refusal}");
         ensure!(refusal.contains("--allow-data-loss") != is_certain, "{refusal}");
+        ensure!(refusal.contains("unidentified") != is_certain, "{refusal}");
         recover("--copy").await?;
         cluster.finish().await?;
     }
@@ -385,8 +389,64 @@ async fn a_restore_that_fails_after_its_claim_names_the_way_back() -> Result<()>
 
     let place = elsewhere(&[])?;
     let error = restore(&archive.url(), &place, &["--replace"]).await.err().context("it was restored")?.to_string();
+    ensure!(error.contains("the claim is written"), "{error}");
     let (_, rest) = error.split_once("give up with: understudy unfence ").context(error.clone())?;
     at(&cluster, &["unfence", &rest[..16]]).await?;
     at(&cluster, &["put", "again", "value"]).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_certificate_of_a_survivor_tells_empty_servers_from_members() -> Result<()> {
+    let (mut cluster, certificates) = Cluster::start_with_tls(&Options::default()).await?;
+    cluster.kill9("n3")?;
+    let dir = &cluster.data_dir("n3").display().to_string();
+    let ca = &certificates.ca_file().display().to_string();
+    let cert = certificates.node_file("n3").display().to_string();
+    let command = ["recover", "--yes", "--data-dir", dir, "--tls-ca", ca, "--tls-cert", &cert];
+    let refusal = understudy(&command).await.err().context("it was recovered")?.to_string();
+    ensure!(refusal.contains("use that cluster"), "{refusal}");
+
+    cluster.kill9("n1")?;
+    cluster.kill9("n2")?;
+    for name in ["n1", "n2"] {
+        cluster.empty(name)?;
+        cluster.start_node(name)?;
+        cluster.wait_for_log(name, "no answer from").await?;
+    }
+    understudy(&command).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_answers_in_time_tells_of_its_claim_and_can_be_repeated() -> Result<()> {
+    let (mut cluster, archive) = with_backup(&one_node()).await?;
+    let standby = standby_of(&archive.url()).await?;
+    cluster.kill9("n1")?;
+
+    let client = standby.client("s", Duration::from_secs(3));
+    let request = PromoteRequest { replace: true, ..PromoteRequest::default() };
+    let mut has_told = false;
+    let new = until("the promotion", async || {
+        let answer = client.promote(request).await;
+        if let Some(error) = answer.as_ref().err().and_then(refusal) {
+            ensure!(error.reason == Reason::NotReady, "{error}");
+            has_told |= error.message.contains("the claim is written");
+        }
+        Ok(answer.ok())
+    })
+    .await?;
+    ensure!(has_told);
+
+    at(&standby, &["put", "new", "value", "--timeout", "60s"]).await?;
+    let again = standby.client("s", WAIT_MAX).promote(request).await?;
+    ensure!((&again.system_id, again.position) == (&new.system_id, new.position), "{again:?} after {new:?}");
+    ensure!(promote(&standby, &["--copy"]).await.is_err());
+
+    cluster.start_node("n1")?;
+    check_fenced(&cluster, "n1", "replaced").await?;
+    let why = at(&cluster, &["why"]).await?;
+    ensure!(why.contains(&format!("unfence {}", new.system_id)), "{why}");
+    standby.finish().await?;
     cluster.finish().await
 }
