@@ -34,7 +34,7 @@ use crate::restore::fetch::fetch_any;
 use crate::restore::journal::{Journal, Stage, begin, is_fetched, read_journal, remove_journal, write_journal};
 use crate::restore::plan::{plan_standby, resume};
 use crate::restore::replay::{apply_all, catch_up, continuation};
-use crate::restore::{Progress, Request, after_claim, describe, users};
+use crate::restore::{Progress, Request, Target, after_claim, describe, users};
 use crate::succession::{Settled, Succession};
 
 /// How often the manifests are read, to learn of users that the repository lacks.
@@ -346,13 +346,18 @@ impl Recovery {
         engine: &Engine,
         promotion: Promotion,
         attempt: &mut Option<Succession>,
-        findings: Vec<(Kind, String)>,
+        mut findings: Vec<(Kind, String)>,
     ) -> Result<Option<Settled>, RestoreError> {
         let Promotion { accepts_loss, intent, bump } = promotion;
         let intent = self.journal.request.intent(intent)?;
         let mut wanted = self.journal.clone();
         wanted.request.no_archive = intent == Some(Intent::Copy);
         wanted.request.bump_revision = bump.or(wanted.request.bump_revision);
+
+        if self.is_paused() && wanted.request.target == Target::End {
+            let why = "the new cluster lacks whatever was archived after the restore paused";
+            findings.push((Kind::Notice, why.to_owned()));
+        }
 
         let order = Order { way: Way::Promote, intent, accepts_loss, has_target: self.is_paused() };
         let first = Succession::new(order, self.repository()?, self.key_file.clone(), self.journal.promoted_as);

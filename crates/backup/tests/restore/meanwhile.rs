@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use tokio::sync::watch;
+use understudy_backup::follow::recovery::Recovery;
 use understudy_backup::restore::{Phase, Progress, Request, RestoreError, Restored, Then, dry_run, restore};
 use understudy_rules::fate::Standing;
 use understudy_rules::succession::{Intent, Way};
 use understudy_types::SystemId;
 
 use crate::cluster::{Cluster, content_of};
-use crate::recovery::commit;
+use crate::recovery::{commit, open_data};
 
 async fn archive_more(cluster: &mut Cluster) {
     commit(cluster, 2).await;
@@ -141,4 +142,17 @@ async fn a_server_refuses_a_second_replacement_before_the_download_and_the_dry_r
     restore(&Request { intent: None, ..request(Way::RestoreFrom) }, Then::Promote, dir.path(), &progress)
         .await
         .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_promotion_of_a_paused_restore_without_a_target_warns_of_later_wal() {
+    let mut cluster = production().await;
+    let dir = tempfile::tempdir().unwrap();
+    restore(&Request::everything(cluster.url()), Then::Pause, dir.path(), &watch::Sender::default()).await.unwrap();
+    archive_more(&mut cluster).await;
+
+    let engine = open_data(dir.path()).await;
+    let mut paused = Recovery::find(dir.path()).unwrap();
+    let settled = paused.take_over(&engine, Default::default(), &mut None, Vec::new()).await.unwrap().unwrap();
+    assert!(settled.warnings.iter().any(|(_, text)| text.contains("archived after")), "{settled:?}");
 }
