@@ -17,9 +17,9 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_backup::archive::ArchivePlace;
 use understudy_backup::base_backup::BackupError;
-use understudy_backup::base_backup::inventory::Archive;
 use understudy_backup::base_backup::prepare::{BackupDetails, Prepared};
 use understudy_backup::checkpoint::{Checkpoints, DataSource};
+use understudy_backup::reading::ArchiveWithEnd;
 use understudy_backup::repository::{BackupManifest, Repository};
 use understudy_backup::seed::SeedHooks;
 use understudy_engine::{Clock, Engine, SystemClock};
@@ -269,7 +269,7 @@ fn archives(view: &NodeView) -> Vec<Repository> {
 }
 
 /// Like [`archives`], each with the end of the WAL that this node knows to be archived there.
-fn archives_with_ends(view: &NodeView) -> Vec<Archive> {
+fn archives_with_ends(view: &NodeView) -> Vec<ArchiveWithEnd> {
     let with_end = |archive: Repository| {
         let own = view.archive.as_ref().filter(|(url, _)| url == archive.url());
         let progress = own.and_then(|(_, status)| status.progress);

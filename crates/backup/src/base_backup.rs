@@ -22,7 +22,7 @@
 //! | `batches` | hashes and checks the files, a few at a time |
 //! | [`create`] | stores a backup in a repository |
 //! | [`transfer`] | sends a backup to a client instead, which stores it in a directory or writes a tar archive |
-//! | [`inventory`] | what the backups need, and what of that is damaged or missing; reads a share of it, and mends WAL |
+//! | [`scrub`] | reads a share of what the backups need, and mends WAL |
 //! | [`verify`] | reads all of it |
 //! | [`expire`] | removes old backups and what only they need |
 //! | [`schedule`] | when a backup is due |
@@ -33,11 +33,9 @@ mod batches;
 pub mod create;
 mod error;
 pub mod expire;
-pub mod inventory;
-mod part;
 pub mod prepare;
 pub mod schedule;
-mod segments;
+pub mod scrub;
 mod throttle;
 pub mod transfer;
 pub mod verify;

@@ -7,6 +7,7 @@
 //! | [`checkpoint`] | copies of this node's store that others can read while it changes |
 //! | [`own_history`] | keeps two histories of a cluster out of one repository |
 //! | [`new_cluster`] | turns restored data into that of a new cluster |
+//! | [`ownership`] | keeps a command under `sudo` from locking a server out |
 //! | [`private`] | files that only their owner may read |
 //! | [`repository`] | stores archived WAL and base backups in a directory or a bucket, if wanted encrypted |
 //! | [`reading`] | finds and reads the backups, timelines and WAL in a repository |
@@ -24,6 +25,7 @@ pub mod checkpoint;
 pub mod follow;
 pub mod new_cluster;
 pub mod own_history;
+pub mod ownership;
 pub mod private;
 pub mod reading;
 pub mod repository;

@@ -23,7 +23,10 @@ pub fn restrict(path: &Path) -> io::Result<()> {
 /// Creates `dir` durably, unless it exists. Others get no rights to it, and the umask decides those of the group.
 pub fn create_dir(dir: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o770).create(dir) {
-        Ok(()) => RealFiles.sync_dir(&dir.join("..")),
+        Ok(()) => {
+            crate::ownership::inherit(dir);
+            RealFiles.sync_dir(&dir.join(".."))
+        }
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error),
     }

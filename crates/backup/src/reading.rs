@@ -1,14 +1,32 @@
-//! Reads an archive: which backups and timelines a repository has, and the WAL along them.
+//! Reads a repository: which backups and timelines it has, and the WAL along them.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `index` | the [`Index`], on which restores, `backup list`, the scrubber, expiry and `doctor` base their decisions |
+//! | `history`, `wal`, `part` | its contents: the timelines and the segments of an archive, and the state of one object |
+//! | `archive`, `scan`, `segment` | download and decode WAL |
+//! | `command` | fetches WAL with a restore command |
+//! | [`moment`] | finds the position of a time |
+//! | [`survey`] | adds what only the WAL shows to an index: times and restore points |
 
 pub(crate) mod archive;
-pub(crate) mod catalog;
 pub(crate) mod command;
+mod error;
+mod history;
+mod index;
 pub mod moment;
+pub(crate) mod part;
+mod reachable;
 pub(crate) mod scan;
 mod segment;
 pub mod survey;
+pub(crate) mod wal;
 
-pub use self::catalog::ArchivedHistory;
 pub use self::command::EXIT_CODE_MAX;
+pub use self::error::ArchiveError;
+pub use self::history::ArchivedHistory;
+pub(crate) use self::index::needed_files;
+pub use self::index::{ArchiveWithEnd, Index};
+pub use self::reachable::{Reachable, time_text};
 pub use self::scan::archived_after;
 pub use self::segment::ArchivedSegment;

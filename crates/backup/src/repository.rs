@@ -51,9 +51,11 @@ pub use self::history::{Conflict, history_text};
 pub(crate) use self::history::{history_file_name, latest_of};
 pub use self::manifest::{BackupManifest, Listing};
 pub(crate) use self::manifest::{seal, unseal};
-pub use self::objects::StoredObject;
+pub(crate) use self::objects::StoredObjects;
+pub use self::objects::{Reusable, StoredObject};
+use self::store::Store;
 pub use self::store::{Encryption, KeyError, PublicKey, decrypt_file, wait_for_uploads};
-use self::store::{Listed, Store};
+pub(crate) use self::store::{Listed, find_entry};
 
 /// The part of a repository that belongs to one cluster. Clones share its connections.
 #[derive(Debug, Clone)]
@@ -64,15 +66,12 @@ pub struct Repository {
     unfinished_dir: Option<PathBuf>,
 }
 
-/// A WAL segment in the repository.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StoredSegment {
-    /// Of the segment file.
-    pub name: String,
-    /// As stored, in bytes.
-    pub size: u64,
-    /// Unix time in microseconds.
-    pub modified_us: i64,
+/// The timelines of an archive, in ascending order.
+#[derive(Debug, Default)]
+pub struct StoredTimelines {
+    /// The directory for their segments may be empty.
+    pub with_directory: Vec<TimelineId>,
+    pub with_history: Vec<TimelineId>,
 }
 
 /// The outcome of storing an object.
@@ -284,16 +283,14 @@ impl Repository {
         Ok(self.stored_segments(timeline, from).await?.into_iter().map(|segment| segment.name).collect())
     }
 
-    pub async fn stored_segments(
+    pub(crate) async fn stored_segments(
         &self,
         timeline: TimelineId,
         from: Option<&str>,
-    ) -> Result<Vec<StoredSegment>, RepositoryError> {
+    ) -> Result<Vec<Listed>, RepositoryError> {
         // A stored name is `from` with an extension, so it comes after `from` itself.
         let listed = self.store.list(&self.path(&format!("wal/{:08X}", timeline.get())), from).await?;
-        let stored = |Listed { name, size, modified_us }: Listed| {
-            Some(StoredSegment { name: name.strip_suffix(".zst")?.to_owned(), size, modified_us })
-        };
+        let stored = |listed: Listed| Some(Listed { name: listed.name.strip_suffix(".zst")?.to_owned(), ..listed });
         Ok(listed.into_iter().filter_map(stored).collect())
     }
 
@@ -302,10 +299,18 @@ impl Repository {
         self.store.remove(&self.segment_path(timeline, name)).await
     }
 
-    /// The timelines that have a directory for segments, in ascending order. Needs no timeline history.
-    pub async fn timelines(&self) -> Result<Vec<TimelineId>, RepositoryError> {
-        let (dirs, _) = self.store.names_in(&self.path("wal")).await?;
-        Ok(dirs.iter().filter_map(|name| u32::from_str_radix(name, 16).ok()).map(TimelineId::new).collect())
+    pub async fn timelines(&self) -> Result<StoredTimelines, RepositoryError> {
+        let (dirs, objects) = self.store.names_in(&self.path("wal")).await?;
+        let timeline = |name: &str| u32::from_str_radix(name, 16).ok().map(TimelineId::new);
+        Ok(StoredTimelines {
+            with_directory: dirs.iter().filter_map(|name| timeline(name)).collect(),
+            with_history: objects.iter().filter_map(|name| timeline(name.strip_suffix(".history")?)).collect(),
+        })
+    }
+
+    /// Whether `error` may concern only one file, so that the others are worth trying. A bucket usually fails as a whole.
+    pub(crate) fn is_fault_of_entry(&self, error: &RepositoryError) -> bool {
+        !self.store.is_bucket() && matches!(error, RepositoryError::Store { .. })
     }
 }
 

@@ -13,6 +13,7 @@
 //!
 //! A server can open the data after a pause, and can also fetch a backup and follow the archive by itself: [`crate::follow`].
 
+mod collect;
 pub(crate) mod error;
 pub(crate) mod fetch;
 pub(crate) mod journal;
@@ -40,6 +41,7 @@ use understudy_types::data_dir::STORE;
 use understudy_types::{Lsn, NodeName, Position, RevisionBump, SegmentSize, SystemId, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
 
+use self::collect::{Undelivered, fetch_wal};
 pub use self::error::{Late, Reachable, RestoreError};
 use self::fetch::{fetch_any, find_whole};
 pub use self::journal::remove_journal;
@@ -51,7 +53,7 @@ pub use self::replay::catch_up;
 use self::replay::replay;
 pub use self::target::{Target, time_text};
 use crate::new_cluster::{self, NewCluster};
-use crate::reading::command::{Absent, Undelivered, fetch_wal};
+use crate::reading::command::Absent;
 use crate::repository::{Encryption, Repository, RepositoryError};
 use crate::succession::{STEP_INTERVAL, Succession};
 

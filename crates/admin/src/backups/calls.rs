@@ -11,7 +11,7 @@ use understudy_api::v1;
 use understudy_backup::base_backup::Throttle;
 use understudy_backup::base_backup::create::{Phase, Progress, store_backup};
 use understudy_backup::base_backup::expire::expire_along;
-use understudy_backup::base_backup::inventory::{check_before_backup, check_before_expiry};
+use understudy_backup::base_backup::scrub::{check_before_backup, check_before_expiry};
 use understudy_backup::base_backup::transfer::send_backup;
 use understudy_backup::base_backup::verify::{Verified, verify};
 use understudy_backup::checkpoint::DataSource;
@@ -200,10 +200,10 @@ impl Backups {
             let problem = |problem| v1::VerifyBackupsResponse { event: Some(Event::Problem(problem)) };
             let archives = archives_with_ends(&service.door.view.get());
             let work = async {
-                let (verified, mut inventory) =
+                let (verified, mut scrubber) =
                     verify(&repository, &archives, id.as_deref(), &progress, &messages, problem).await?;
                 if id.is_none()
-                    && let Err(error) = inventory.record_verification().await
+                    && let Err(error) = scrubber.record_verification().await
                 {
                     tracing::warn!(%error, "cannot record the verification in the repository");
                 }

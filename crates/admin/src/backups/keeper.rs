@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use understudy_api::convert::{millis, timestamp_from_micros};
 use understudy_api::v1;
 use understudy_backup::archive::WalSource;
-use understudy_backup::base_backup::inventory::Inventory;
+use understudy_backup::base_backup::scrub::Scrubber;
 use understudy_backup::reading::survey::{Span, survey};
 use understudy_backup::repository::checks::Notes;
 use understudy_backup::repository::poll::Poll;
@@ -43,6 +43,8 @@ pub(super) struct Keeper {
     poll: Poll,
     /// The Unix time of the last check, even if that could not be recorded; `None` without a backup.
     checked_us: Option<i64>,
+    /// The last check could not be recorded. Only that is repeated, because reading the share costs more.
+    is_record_due: bool,
     /// The name of the newest manifest, and of a newer one that has disappeared.
     newest: Option<String>,
     lost: Option<String>,
@@ -89,7 +91,15 @@ pub(super) fn reports_no_backup(facts: &v1::MemberStatus) -> bool {
 
 impl Keeper {
     pub fn new(facts: watch::Sender<v1::MemberStatus>) -> Self {
-        Self { facts, last: None, poll: Poll::default(), checked_us: None, newest: None, lost: None }
+        Self {
+            facts,
+            last: None,
+            poll: Poll::default(),
+            checked_us: None,
+            is_record_due: false,
+            newest: None,
+            lost: None,
+        }
     }
 
     /// Called when this node is no longer the primary, or has another repository.
@@ -186,22 +196,25 @@ impl Keeper {
             }
         }
 
-        let mut inventory = Inventory::take(repository, &archives, None).await?;
-        let recorded_us = inventory.last_check.as_ref().map_or(0, |check| check.time_us);
-        self.checked_us = (!inventory.backups.is_empty())
+        let mut scrubber = Scrubber::open(repository, &archives).await?;
+        let recorded_us = scrubber.last_check.as_ref().map_or(0, |check| check.time_us);
+        self.checked_us = (!scrubber.index.backups.is_empty())
             .then(|| self.checked_us.unwrap_or(0).max(recorded_us.min(SystemClock.now_us())));
         let mut outcome = if self.is_check_due(settings) {
             self.checked_us = Some(SystemClock.now_us());
-            inventory.read_share(settings.backup_check_size_bytes).await
+            scrubber.read_share(settings.backup_check_size_bytes).await
+        } else if self.is_record_due {
+            scrubber.read_share(0).await
         } else {
-            inventory.retry_unread().await
+            scrubber.retry_unread().await
         };
+        self.is_record_due = outcome.is_err();
         if let Some(wal) = wal {
-            outcome = outcome.and(inventory.mend_wal(&wal).await);
+            outcome = outcome.and(scrubber.mend_wal(&wal).await);
         }
 
-        let (health, need_of_backup) = self.assess(repository, &inventory, &view.cluster, outcome.err()).await;
-        let is_settled = !health.failing && inventory.unreadable.is_empty();
+        let (health, need_of_backup) = self.assess(repository, &scrubber, &view.cluster, outcome.err()).await;
+        let is_settled = !health.failing && scrubber.index.unreadable.is_empty();
         self.last = Some(Look {
             valid_until: Instant::now() + if is_settled { LOOK_INTERVAL } else { RETRY_INTERVAL },
             news,
@@ -232,11 +245,11 @@ impl Keeper {
     async fn assess(
         &self,
         repository: &Repository,
-        inventory: &Inventory,
+        scrubber: &Scrubber,
         state: &ClusterState,
         error: Option<RepositoryError>,
     ) -> (v1::RepositoryHealth, Option<String>) {
-        let (newest, unknown) = match survey(repository, inventory.whole_backups(), Duration::ZERO).await {
+        let (newest, unknown) = match survey(&scrubber.index, Duration::ZERO).await {
             Ok(found) => (newest_span(found.spans), None),
             Err(error) => (None, Some(error.without_advice())),
         };
@@ -244,22 +257,23 @@ impl Keeper {
         let lost =
             self.lost.as_ref().map(|name| format!("the manifest {name} has disappeared from {}", repository.url()));
         // A restore looks for the WAL where the newest backup says.
-        let mode = inventory.backups.iter().max_by_key(|backup| backup.at).map(|backup| backup.settings.archive_mode);
+        let mode =
+            scrubber.index.backups.iter().max_by_key(|backup| backup.at).map(|backup| backup.settings.archive_mode);
         let moved = mode
             .filter(|mode| *mode != state.settings.archive_mode)
             .map(|mode| format!("it was made with archive_mode={}", mode.as_str()));
-        let need_of_backup = lost.or(inventory.need_of_backup(&state.history)).or(ended).or(moved);
+        let need_of_backup = lost.or(scrubber.index.need_of_backup(&state.history)).or(ended).or(moved);
 
-        let unread = inventory.last_check.as_ref().and_then(|check| check.unread.values().next().cloned());
+        let unread = scrubber.last_check.as_ref().and_then(|check| check.unread.values().next().cloned());
         let failure = need_of_backup.clone().or(unknown).or(unread).or(error.map(|error| error.to_string()));
         let health = v1::RepositoryHealth {
             restorable_from: newest.as_ref().and_then(|span| span.from_time),
             restorable_until: newest.and_then(|span| span.until_time),
-            check_time: inventory.last_check.as_ref().map(|check| timestamp_from_micros(check.time_us)),
-            read_since: inventory.seen_since_us().map(timestamp_from_micros),
-            problems: inventory.problems().count() as u64,
+            check_time: scrubber.last_check.as_ref().map(|check| timestamp_from_micros(check.time_us)),
+            read_since: scrubber.seen_since_us().map(timestamp_from_micros),
+            problems: scrubber.index.problems().count() as u64,
             failing: failure.is_some(),
-            problem: cut(&failure.or_else(|| inventory.problems().next()).unwrap_or_default(), PROBLEM_CHARS_MAX),
+            problem: cut(&failure.or_else(|| scrubber.index.problems().next()).unwrap_or_default(), PROBLEM_CHARS_MAX),
         };
         (health, need_of_backup)
     }

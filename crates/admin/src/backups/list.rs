@@ -5,10 +5,10 @@ use std::time::Duration;
 use understudy_api::convert::timestamp_from_micros;
 use understudy_api::v1;
 use understudy_backup::base_backup::BackupError;
-use understudy_backup::base_backup::inventory::Inventory;
+use understudy_backup::reading::Index;
 use understudy_backup::reading::survey::{RestorePoint, Span, Survey, survey};
+use understudy_backup::repository::Repository;
 use understudy_backup::repository::lineage::ClusterSummary;
-use understudy_backup::repository::{BackupManifest, Listing, Repository};
 use understudy_types::text::with_causes;
 
 use super::wire::backup_info;
@@ -18,20 +18,20 @@ pub async fn backup_list(
     repository: &Repository,
     search_time: Option<Duration>,
 ) -> Result<v1::ListBackupsResponse, BackupError> {
-    let Listing { readable, unreadable } = repository.backups().await?;
+    let mut index = Index::of_backups(repository).await?;
     let mut list = v1::ListBackupsResponse {
-        backups: readable.iter().map(backup_info).collect(),
+        backups: index.backups.iter().map(backup_info).collect(),
         url: repository.url().to_owned(),
-        unreadable: unreadable.iter().map(ToString::to_string).collect(),
+        unreadable: index.unreadable.iter().map(ToString::to_string).collect(),
         restorable: None,
         exposed_directories: exposed(repository).await.into_iter().collect(),
     };
     if let Some(search_time) = search_time {
-        let inventory = Inventory::take(repository, &[], None).await?;
-        for (backup, info) in readable.iter().zip(&mut list.backups) {
-            info.problem = inventory.flaw_of(backup).unwrap_or_default();
+        index.list_contents(&[]).await?;
+        for (backup, info) in index.backups.iter().zip(&mut list.backups) {
+            info.problem = index.flaw_of(backup).unwrap_or_default();
         }
-        list.restorable = Some(restorable(repository, inventory.whole_backups(), search_time).await);
+        list.restorable = Some(restorable(repository, &index, search_time).await);
     }
     Ok(list)
 }
@@ -41,8 +41,8 @@ pub(super) async fn exposed(repository: &Repository) -> Option<String> {
 }
 
 /// An error here must not hide the backups.
-async fn restorable(repository: &Repository, backups: Vec<BackupManifest>, search_time: Duration) -> v1::Restorable {
-    let (found, problem) = match survey(repository, backups, search_time).await {
+async fn restorable(repository: &Repository, index: &Index, search_time: Duration) -> v1::Restorable {
+    let (found, problem) = match survey(index, search_time).await {
         Ok(found) => (found, String::new()),
         Err(error) => (Survey::default(), with_causes(&error)),
     };

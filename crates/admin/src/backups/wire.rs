@@ -36,6 +36,7 @@ pub fn refusal(error: &BackupError) -> RpcError {
         | BackupError::OffHistory { .. }
         | BackupError::NotMember
         | BackupError::ClientGone
+        | BackupError::Unreadable { .. }
         | BackupError::SlowRepository { .. }
         | BackupError::Io { .. } => Reason::NotReady,
     };

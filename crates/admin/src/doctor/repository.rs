@@ -85,7 +85,10 @@ pub(super) async fn of(
     let mut findings = Vec::new();
     match &listed {
         Some(Err(why)) => failures.add(None, "backups", format!("the backups cannot be listed: {why}")),
-        Some(Ok(list)) if !is_unusable => findings.extend(of_backups(&status.system_id, &list.backups, now_ms)),
+        // A backup that cannot be read may be the newest one.
+        Some(Ok(list)) if !is_unusable && unreadable.is_empty() => {
+            findings.extend(of_backups(&status.system_id, &list.backups, now_ms))
+        }
         Some(Ok(_)) | None => {}
     }
     if is_unusable || health.is_some_and(|health| failures.index_of(&health.problem).is_some()) {
@@ -105,7 +108,7 @@ pub(super) async fn of(
             "run archive_command by hand as the user of the server, and change it until it succeeds"
         }
         () if place.starts_with("file:") => {
-            "check that the directory of archive_url is mounted and has space, and that the user of the server may write there"
+            "check that the directory of archive_url is mounted and has space, and that the user of the server may read and write all files there"
         }
         () => {
             "check the endpoint and the credentials of the servers, and their permissions on the bucket: see docs/operate/archive.md"

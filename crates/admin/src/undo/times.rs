@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use understudy_api::error::{Reason, RpcError};
 use understudy_backup::reading::moment::{CLOCK_ERROR_US_MAX, Found, MomentSearch, Stamp};
-use understudy_backup::restore::{RestoreError, time_text};
+use understudy_backup::reading::time_text;
 use understudy_engine::{Clock, SystemClock};
 use understudy_types::{Lsn, Position, SegmentNo, WatchExt};
 
@@ -68,7 +68,7 @@ pub(super) async fn oldest(log: &mut Log) -> Result<Lsn, RpcError> {
     Ok(start_of(log, first))
 }
 
-fn new_search(log: &Log, time_us: i64) -> MomentSearch {
+fn new_search(log: &Log, time_us: i64) -> MomentSearch<()> {
     let created_ms = log.node.view.with(|view| view.cluster.history.first().map_or(0, |entry| entry.time_ms));
     MomentSearch::new(time_us, created_ms.saturating_mul(1_000), SystemClock.now_us())
 }
@@ -141,7 +141,7 @@ async fn scan(log: &mut Log, time_us: i64, part: Range<Lsn>, extent: Extent) -> 
     while at < end && (at < part.end || !is_final || extent == Extent::UpToNow) {
         log.report("searching for the time", at.saturating_since(part.start), end.saturating_since(part.start));
         let Some(records) = log.read(at, READ_BYTES).await? else {
-            search.interrupt(RestoreError::Gap { segment: at.to_string() });
+            search.interrupt(());
             at = start_of(log, segment_of(log, at) + 1);
             continue;
         };
@@ -159,7 +159,7 @@ async fn scan(log: &mut Log, time_us: i64, part: Range<Lsn>, extent: Extent) -> 
     match search.finish() {
         Found::At(last) => Ok(Some(Located::At { position: position(last.lsn), is_final })),
         Found::TooEarly => Ok(None),
-        Found::Unreachable(_) => Err(log.gone(&format!("of {time}"))),
+        Found::Unreachable(()) => Err(log.gone(&format!("of {time}"))),
         Found::Between(first, last) => Err(refused(format!(
             "a clock of the cluster was wrong, so {time} may lie anywhere from {} to {}; give a position instead",
             position(first.lsn),

@@ -13,7 +13,7 @@ use super::error::BackupError;
 use super::prepare::{Prepared, backup_id};
 use super::throttle::Throttle;
 use crate::repository::holds::HOLD_TIME;
-use crate::repository::{BackupManifest, Put, Repository, RepositoryError};
+use crate::repository::{BackupManifest, Put, Repository, RepositoryError, Reusable};
 
 /// A backup writes a hold with all its files again after this many new ones, or after this time.
 pub(super) const RECENT_FILES_MAX: usize = 100;
@@ -74,8 +74,8 @@ pub async fn store_backup(
     let mut holds = vec![take_hold(repository, &prepared.manifest, progress).await?];
     let mut recent = BackupManifest { files: Vec::new(), ..prepared.manifest.clone() };
 
-    let stored = repository.reusable_objects().await?;
-    let mut batches = Batches::new(&mut prepared, &stored, progress);
+    let Reusable { unchanged, unchecked } = repository.reusable_objects().await?;
+    let mut batches = Batches::new(&mut prepared, &unchanged, progress);
     let mut seen = BTreeSet::new();
     let mut uploads = JoinSet::new();
     while let Some(batch) = batches.next(&mut prepared).await? {
@@ -95,7 +95,7 @@ pub async fn store_backup(
 
         for CheckedFile { entry, path, crc } in batch {
             // The list is older than the hold of this file.
-            let is_stored = stored.contains(&entry.digest) && repository.has_object(entry.digest).await?;
+            let is_stored = unchanged.contains(&entry.digest) && repository.has_object(entry.digest).await?;
             if is_stored || !seen.insert(entry.digest) {
                 progress.send_modify(|progress| progress.reuse(entry.size));
                 continue;
@@ -104,13 +104,16 @@ pub async fn store_backup(
             if uploads.len() == repository.uploads_max() {
                 note_stored(uploads.join_next().await, progress)?;
             }
-            throttle.take(entry.size).await;
+            // The stored copy is read first, and usually makes the upload unnecessary.
+            if !unchecked.contains(&entry.digest) {
+                throttle.take(entry.size).await;
+            }
             let repository = repository.clone();
             uploads.spawn(async move {
-                repository.put_hashed_object(entry.digest, crc, &path).await?;
+                let put = repository.put_hashed_object(entry.digest, crc, &path).await?;
                 // The checkpoint no longer occupies space for this file.
                 drop(tokio::fs::remove_file(&path).await);
-                Ok(entry.size)
+                Ok((put, entry.size))
             });
         }
     }
@@ -126,12 +129,15 @@ pub async fn store_backup(
 }
 
 fn note_stored(
-    stored: Option<Result<Result<u64, RepositoryError>, tokio::task::JoinError>>,
+    stored: Option<Result<Result<(Put, u64), RepositoryError>, tokio::task::JoinError>>,
     progress: &watch::Sender<Progress>,
 ) -> Result<(), BackupError> {
     let Some(stored) = stored else { return Ok(()) };
-    let size = stored.expect("an upload does not panic")?;
-    progress.send_modify(|progress| progress.bytes_done += size);
+    let (put, size) = stored.expect("an upload does not panic")?;
+    progress.send_modify(|progress| match put {
+        Put::Created => progress.bytes_done += size,
+        Put::Identical => progress.reuse(size),
+    });
     Ok(())
 }
 

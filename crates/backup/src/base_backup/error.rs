@@ -33,6 +33,8 @@ pub enum BackupError {
          repository answers faster"
     )]
     SlowRepository { url: String },
+    #[error("nothing was removed, because {why}; repair that, or move it out of the repository")]
+    Unreadable { why: String },
     #[error("there is no backup {id} in {url}: \"understudy backup list\" shows all")]
     Unknown { id: String, url: String },
     #[error("there is no backup in {url}: make one with \"backup create\"")]

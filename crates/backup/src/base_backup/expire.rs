@@ -4,8 +4,7 @@
 //! everything from the oldest backup on is kept, on all timelines. The newest segment always stays, because the archive
 //! continues after it.
 //!
-//! Nobody knows what a manifest or a hold needs that cannot be read. While there is one, old backups are still removed from
-//! the list, but all files and all WAL stay.
+//! Nothing is removed while an entry cannot be read: it may need any file, or be the gap that only an old backup avoids.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -17,7 +16,8 @@ use understudy_rules::state::HistoryEntry;
 use understudy_types::{Lsn, TimelineId};
 
 use super::error::BackupError;
-use super::segments::{ArchivedSegment, archived_segments};
+use crate::reading::Index;
+use crate::reading::wal::ListedSegment;
 use crate::repository::holds::{Announcement, Holds};
 use crate::repository::{BackupManifest, Listing, Repository, RepositoryError, StoredObject};
 use crate::seed::manifest::Digest;
@@ -66,7 +66,7 @@ pub struct Expired {
     pub segments: u64,
     /// The stored size of the files that only a hold keeps. They can be removed within a day.
     pub pending_bytes: u64,
-    /// What is wrong with each manifest or hold that cannot be read. Because of them, files and WAL were kept.
+    /// What is wrong with each manifest or hold that cannot be read. Because of them, the expiry has stopped.
     pub unreadable: Vec<String>,
 }
 
@@ -77,11 +77,7 @@ pub async fn expire(
     archives: &[Repository],
     rule: ExpiryRule,
 ) -> Result<Expired, BackupError> {
-    let mut history = Vec::new();
-    for archive in archives {
-        history = std::cmp::max_by_key(history, archive.whole_history().await?, Vec::len);
-    }
-    expire_along(repository, archives, &history, rule).await
+    expire_along(repository, archives, &[], rule).await
 }
 
 /// Like [`expire`], for a server that knows the `history` of the cluster. Removes nothing if there is a second one.
@@ -91,14 +87,23 @@ pub async fn expire_along(
     history: &[HistoryEntry],
     rule: ExpiryRule,
 ) -> Result<Expired, BackupError> {
-    let backups = repository.backups().await?.readable;
-    // A backup may be newer than the archive.
-    let history = backups.iter().map(|backup| &backup.history[..]).chain([history]).max_by_key(|history| history.len());
-    let history = history.unwrap_or_default();
-    repository.check_one_history(history, &backups).await?;
-    let mut expired = Expired::default();
-    let best = best_of(&backups, history, &repository.usable_objects().await?);
-    for backup in rule.expired(&backups, history, SystemClock.now_us()) {
+    let with_ends: Vec<_> = archives.iter().map(|archive| (archive.clone(), Lsn::INVALID)).collect();
+    let index = Index::complete(repository, &with_ends).await?;
+    let history = std::cmp::max_by_key(index.history(), history, |history| history.len());
+    repository.check_one_history(history, &index.backups).await?;
+    if let Some(why) = index.unknown() {
+        return Err(BackupError::Unreadable { why });
+    }
+
+    let now_us = SystemClock.now_us();
+    let holds = repository.holds(now_us, Holds::default()).await?;
+    let mut expired = Expired { unreadable: all_unreadable(&index.unreadable, &holds), ..Expired::default() };
+    if !expired.unreadable.is_empty() {
+        return Ok(expired);
+    }
+
+    let best = best_of(&index, history);
+    for backup in rule.expired(&index.backups, history, now_us) {
         if Some(&backup.id) == best {
             continue;
         }
@@ -106,15 +111,8 @@ pub async fn expire_along(
         repository.remove_manifest(&backup.id).await?;
         expired.backups.push(backup.id.clone());
     }
-    // Listing them may take longer than one announcement allows. What is added meanwhile is not garbage.
-    let mut candidates = Candidates { objects: repository.objects().await?, segments: Vec::new() };
-    if let Some(size) = backups.first().map(|backup| backup.segment_size) {
-        for archive in archives {
-            let mut segments = archived_segments(archive, size).await?;
-            segments.pop();
-            candidates.segments.extend(segments.into_iter().rev().map(|segment| (archive, segment)));
-        }
-    }
+
+    let mut candidates = Candidates::of(&index, holds);
     loop {
         let announcement = repository.announce_expiry().await?;
         let before = (expired.files, expired.segments);
@@ -131,12 +129,8 @@ pub async fn expire_along(
 }
 
 /// The id of the newest backup that has all its files, if possible one that is in no doubt.
-fn best_of<'a>(
-    backups: &'a [BackupManifest],
-    history: &[HistoryEntry],
-    usable: &BTreeSet<Digest>,
-) -> Option<&'a String> {
-    let whole = backups.iter().filter(|backup| backup.contents().all(|file| usable.contains(&file.digest)));
+fn best_of<'a>(index: &'a Index, history: &[HistoryEntry]) -> Option<&'a String> {
+    let whole = index.backups.iter().filter(|backup| index.bad_file_of(backup).is_none());
     whole.max_by_key(|backup| (!backup.doubted, recency(backup, history))).map(|backup| &backup.id)
 }
 
@@ -146,11 +140,29 @@ fn recency<'a>(backup: &'a BackupManifest, history: &[HistoryEntry]) -> (bool, T
     (backup.lies_on(history), backup.at.timeline, backup.at.lsn, backup.started_us, &backup.id)
 }
 
-/// What may be garbage.
+/// What may be garbage. Listing it may take longer than one announcement allows, and what is added meanwhile is not garbage.
 struct Candidates<'a> {
     objects: Vec<StoredObject>,
     /// With the archives that contain them, the oldest last.
-    segments: Vec<(&'a Repository, ArchivedSegment)>,
+    segments: Vec<(&'a Repository, &'a ListedSegment)>,
+    /// Those that were read before the announcement.
+    holds: Holds,
+}
+
+impl<'a> Candidates<'a> {
+    fn of(index: &'a Index, holds: Holds) -> Self {
+        let files = index.objects.files.iter();
+        let objects = files.map(|(digest, listed)| StoredObject { digest: *digest, size: listed.size }).collect();
+        let mut segments = Vec::new();
+        for wal in &index.archives {
+            segments.extend(wal.segments.iter().rev().skip(1).map(|segment| (&*wal.repository, segment)));
+        }
+        Self { objects, segments, holds }
+    }
+}
+
+fn all_unreadable(manifests: &[RepositoryError], holds: &Holds) -> Vec<String> {
+    manifests.iter().chain(&holds.active.unreadable).map(ToString::to_string).collect()
 }
 
 /// Returns false if time ran out.
@@ -162,13 +174,15 @@ async fn sweep(
     expired: &mut Expired,
 ) -> Result<bool, BackupError> {
     // In this order: a backup that another expiry removes in between has a hold by then.
-    let Listing { readable: backups, unreadable } = repository.backups().await?;
-    let Holds { active, expired: old_holds } = repository.holds(announcement).await?;
-    expired.unreadable = unreadable.iter().chain(&active.unreadable).map(ToString::to_string).collect();
+    let Listing { readable: backups, unreadable } = repository.manifests().await?;
+    let holds = repository.holds(announcement.now_us, std::mem::take(&mut candidates.holds)).await?;
+    expired.unreadable = all_unreadable(&unreadable, &holds);
     if !expired.unreadable.is_empty() {
         return Ok(true);
     }
-    let holds = active.readable;
+
+    let Holds { active, expired: old_holds } = holds;
+    let holds: Vec<_> = active.readable.into_iter().map(|(_, hold)| hold).collect();
     let digests = |backup: &BackupManifest| backup.contents().map(|file| file.digest).collect::<Vec<_>>();
     let named: BTreeSet<Digest> = backups.iter().flat_map(digests).collect();
     let held: BTreeSet<Digest> = holds.iter().flat_map(digests).collect();
@@ -185,11 +199,11 @@ async fn sweep(
     let needed = backups.iter().chain(&holds);
     let first = needed.map(|backup| backup.segment_size.segment_of(backup.at.lsn)).min();
     candidates.segments.retain(|(_, segment)| first.is_some_and(|first| segment.number < first));
-    while let Some((archive, ArchivedSegment { timeline, stored, .. })) = candidates.segments.last() {
+    while let Some((archive, ListedSegment { timeline, listed, .. })) = candidates.segments.last() {
         if announcement.is_over() {
             return Ok(false);
         }
-        archive.remove_segment(*timeline, &stored.name).await?;
+        archive.remove_segment(*timeline, &listed.name).await?;
         candidates.segments.pop();
         expired.segments += 1;
     }

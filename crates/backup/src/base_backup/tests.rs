@@ -15,6 +15,7 @@ use understudy_types::{
 use super::create::{Progress, RECENT_FILES_MAX, store_backup};
 use super::expire::{Expired, ExpiryRule, expire};
 use super::prepare::Prepared;
+use super::scrub::check_before_backup;
 use super::transfer::{receive_backup, send_backup};
 use super::verify::{Verified, verify};
 use super::{BackupError, Throttle};
@@ -207,6 +208,7 @@ fn segment(number: u64) -> bytes::Bytes {
 async fn a_second_backup_stores_only_what_changed() {
     let fixture = Fixture::new();
     fixture.back_up(1, &["same", "old"]).await;
+    check_before_backup(&fixture.repository, &[], 0).await.unwrap();
     let prepared = prepared(fixture.dir.path(), 2, &["same", "new"]);
     // A known file that is stored already is not read.
     std::fs::remove_file(prepared.dir.join("same.sst")).unwrap();
@@ -231,8 +233,8 @@ async fn a_backup_in_many_batches_holds_all_files_and_rewrites_only_the_recent_o
     assert!(manifest.files.iter().map(|file| file.digest).eq(names.iter().map(|name| digest(name))));
 
     let announcement = repository.announce_expiry().await.unwrap();
-    let holds = repository.holds(&announcement).await.unwrap().active.readable;
-    let mut sizes: Vec<usize> = holds.iter().map(|hold| hold.files.len()).collect();
+    let holds = repository.holds(announcement.now_us, Default::default()).await.unwrap().active.readable;
+    let mut sizes: Vec<usize> = holds.iter().map(|(_, hold)| hold.files.len()).collect();
     sizes.sort_unstable();
     assert_eq!(sizes, [3, RECENT_FILES_MAX + 1]);
 
@@ -309,7 +311,7 @@ async fn nothing_is_removed_while_a_manifest_or_a_hold_cannot_be_read() {
         let aside = fixture.dir.path().join("aside");
         std::fs::rename(&unreadable, &aside).unwrap();
         std::os::unix::fs::symlink("nowhere", &unreadable).unwrap();
-        let expired = expire(&fixture.repository, &[], ExpiryRule::default()).await.unwrap().unreadable.concat();
+        let expired = expire(&fixture.repository, &[], KEEP_ONE).await.unwrap().unreadable.concat();
         assert!(expired.contains("cannot read") && expired.contains(".json"), "{expired}");
         assert_eq!(fixture.objects().await, BTreeSet::from([digest("first"), digest("second")]));
         std::fs::rename(&aside, &unreadable).unwrap();
@@ -339,7 +341,7 @@ async fn a_damaged_manifest_keeps_all_files_and_wal_until_it_is_deleted() {
     fixture.back_up(5, &["third"]).await;
     let archives = [fixture.repository.clone()];
     let expired = expire(&fixture.repository, &archives, KEEP_ONE).await.unwrap();
-    assert_eq!(expired.backups, [second.id]);
+    assert_eq!(expired.backups, [""; 0]);
     fixture.age_holds();
     let expired = expire(&fixture.repository, &archives, KEEP_ONE).await.unwrap();
     assert!(matches!(&expired.unreadable[..], [why] if why.ends_with(".json is damaged: it is empty")), "{expired:?}");
@@ -347,6 +349,7 @@ async fn a_damaged_manifest_keeps_all_files_and_wal_until_it_is_deleted() {
 
     // Neither a damaged hold that is over nor a damaged timeline history prevents the removal.
     std::fs::remove_file(damaged).unwrap();
+    fixture.repository.remove_manifest(&second.id).await.unwrap();
     std::fs::write(fixture.path("holds/empty.json"), "").unwrap();
     std::fs::write(fixture.path("wal/00000001.history"), "").unwrap();
     fixture.age_holds();
@@ -501,6 +504,7 @@ async fn run_concurrently(dir: std::path::PathBuf, seed: u64) {
         repository.put_object(file.digest, &orphans.dir.join(&file.name)).await.unwrap();
     }
     store(&repository, prepared(&dir, 2, &["c", "d"])).await.unwrap();
+    check_before_backup(&repository, &[], 0).await.unwrap();
     inner.shuffle(seed);
     let (third, fourth, one, other) = tokio::join!(
         store(&repository, unhashed(prepared(&dir, 3, &["a", "b", "d"]))),

@@ -7,8 +7,10 @@ use understudy_engine::{Clock, SystemClock};
 
 use super::create::{Phase, Progress};
 use super::error::BackupError;
-use super::inventory::{Archive, Inventory};
-use super::part::{Kind, Part, State};
+use super::scrub::Scrubber;
+use crate::reading::part::{Kind, Part, State};
+use crate::reading::wal::ArchivedWal;
+use crate::reading::{ArchiveWithEnd, Index};
 use crate::repository::{BackupManifest, Repository, RepositoryError};
 
 /// The maximum number of files that are read at the same time. A segment is held in memory, so it is read alone.
@@ -28,14 +30,18 @@ pub struct Verified {
 /// undamaged but belongs to one of two histories.
 pub async fn verify<M>(
     repository: &Repository,
-    archives: &[Archive],
+    archives: &[ArchiveWithEnd],
     id: Option<&str>,
     progress: &watch::Sender<Progress>,
     messages: &mpsc::Sender<Result<M, Status>>,
     message: fn(String) -> M,
-) -> Result<(Verified, Inventory), BackupError> {
-    let mut inventory = Inventory::take(repository, archives, id).await?;
-    let Inventory { backups, unreadable, of_histories, parts, .. } = &mut inventory;
+) -> Result<(Verified, Scrubber), BackupError> {
+    let mut index = Index::of_backups(repository).await?;
+    if let Some(id) = id {
+        index.keep_only(id);
+    }
+    let mut scrubber = Scrubber::of(index, archives).await?;
+    let Index { backups, unreadable, files, archives, .. } = &mut scrubber.index;
     let done = Verified { backups: (backups.len() + unreadable.len()) as u64, ..Verified::default() };
     if done.backups == 0 {
         let url = repository.url().to_owned();
@@ -46,11 +52,10 @@ pub async fn verify<M>(
     }
 
     let mut verification = Verification { progress, messages, message, done };
-    verification.report(unreadable.clone()).await;
+    let of_manifests = unreadable.iter().map(ToString::to_string).collect();
+    verification.report(of_manifests).await;
     verification.report(backups.iter().filter_map(BackupManifest::doubt).collect()).await;
 
-    let file_count = parts.partition_point(|part| matches!(part.kind, Kind::File { .. }));
-    let (files, segments) = parts.split_at_mut(file_count);
     let bytes_total = files.iter().map(size_of).sum();
     progress.send_replace(Progress { phase: Phase::Checking, bytes_total, ..Progress::default() });
     verification.done.files = files.len() as u64;
@@ -58,16 +63,17 @@ pub async fn verify<M>(
 
     verification.report(Vec::from_iter(problem_of_key(repository).await?)).await;
     verification.report(Vec::from_iter(problem_of_users(repository, backups).await?)).await;
-    verification.report(of_histories.clone()).await;
-    verification.done.segments = segments.iter().filter(|part| part.state != State::Missing).count() as u64;
-    verification.read(segments, 1).await?;
+    let of_archives = archives.iter().filter_map(ArchivedWal::problem).collect();
+    verification.report(of_archives).await;
+    for ArchivedWal { parts, .. } in archives {
+        verification.done.segments += parts.iter().filter(|part| part.state != State::Missing).count() as u64;
+        verification.read(parts, 1).await?;
+    }
 
     if verification.done.problems == 0 {
-        let history = backups.iter().map(|backup| backup.history.clone()).max_by_key(Vec::len).unwrap_or_default();
-        let history = std::cmp::max_by_key(history, repository.whole_history().await?, Vec::len);
-        repository.check_one_history(&history, backups).await?;
+        repository.check_one_history(scrubber.index.history(), &scrubber.index.backups).await?;
     }
-    Ok((verification.done, inventory))
+    Ok((verification.done, scrubber))
 }
 
 struct Verification<'a, M> {

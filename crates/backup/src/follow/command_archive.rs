@@ -15,6 +15,7 @@ use understudy_rules::state::HistoryEntry;
 use understudy_types::{SegmentNo, TimelineId, WatchExt};
 use understudy_wal::segment::segment_file_name_at;
 
+use crate::reading::ArchiveError;
 use crate::reading::archive::Archive;
 use crate::reading::command::{RestoreCommand, segments_after};
 use crate::repository::history_file_name;
@@ -116,7 +117,7 @@ impl CommandArchive {
         apply_all(engine).await?;
         if let Some((timeline, answer)) = &self.missing_history {
             let reason = format!("{answer}; check the command, and keep the history files in the archive");
-            return Err(RestoreError::Command { name: history_file_name(*timeline), reason });
+            return Err(ArchiveError::Command { name: history_file_name(*timeline), reason }.into());
         }
         // At other times, the new primary may be about to archive these segments.
         if is_promoting && replayed == Replayed::All {
@@ -137,7 +138,7 @@ impl CommandArchive {
             Ok(content) => content,
             // The missing segment may have been archived during the search.
             Err(_) if self.searches && has_later(&command, archive, number).await? => {
-                command.run(&name).await?.map_err(|_| RestoreError::Gap { segment: name.clone() })?
+                command.run(&name).await?.map_err(|_| ArchiveError::Gap { segment: name.clone() })?
             }
             Err(_) => return Ok(false),
         };
@@ -147,11 +148,11 @@ impl CommandArchive {
 }
 
 /// A timeline that begins after the awaited segment proves that WAL is missing, however long the hole is.
-fn check_switch_reached(engine: &Engine, archive: &Archive) -> Result<(), RestoreError> {
+fn check_switch_reached(engine: &Engine, archive: &Archive) -> Result<(), ArchiveError> {
     let (size, end) = (archive.segment_size, engine.wal().end().lsn);
     let number = size.segment_of(end);
     match archive.history.switches().last().filter(|switch| size.segment_of(switch.switch_lsn) > number) {
-        Some(switch) => Err(RestoreError::Command {
+        Some(switch) => Err(ArchiveError::Command {
             name: archive.name_of(number),
             reason: format!(
                 "the segment is missing in the archive, but timeline {} begins later, at {}",

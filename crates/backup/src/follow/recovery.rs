@@ -24,7 +24,7 @@ use understudy_wal::segment::segment_file_name;
 
 use super::command_archive::{CommandArchive, Replayed};
 use crate::new_cluster::{self, NewCluster};
-use crate::reading::catalog::ArchivedHistory;
+use crate::reading::{ArchiveError, ArchivedHistory};
 use crate::repository::poll::{Poll, Watched};
 use crate::repository::successor::{Successor, SuccessorSearch};
 use crate::repository::{Conflict, Encryption, Repository, RepositoryError, latest_of};
@@ -323,7 +323,7 @@ impl Recovery {
 
     fn timelines(&self, history: &[HistoryEntry]) -> Result<TimelineHistory, RestoreError> {
         let url = self.url().to_owned();
-        timeline_history(history).map_err(|error| RestoreError::History { url, reason: error.to_string() })
+        timeline_history(history).map_err(|error| ArchiveError::History { url, reason: error.to_string() }.into())
     }
 
     /// Replays what is archived after the WAL of `engine`. After that, it is an error if this history may be abandoned.

@@ -16,8 +16,8 @@ use understudy_wal::segment::{
 use understudy_wal::{DecodeError, DecodedRecord, Decoder};
 
 use super::command::{RestoreCommand, segments_after};
+use super::error::ArchiveError;
 use crate::repository::{Repository, RepositoryError};
-use crate::restore::error::RestoreError;
 use crate::wal_copy::ReceivedWal;
 
 /// The size of the segments that are read ahead.
@@ -35,6 +35,8 @@ pub(crate) struct Archive {
     pub all: Arc<TimelineHistory>,
     /// What follows the last complete segment.
     pub received: Option<Arc<ReceivedWal>>,
+    /// The WAL after this position is not needed, so it may be unreadable.
+    pub needed_until: Lsn,
 }
 
 /// A file in the archive.
@@ -89,34 +91,50 @@ impl Chunk {
     }
 
     /// Checks and decodes all records.
-    pub fn records(&self) -> impl Iterator<Item = Result<DecodedRecord, RestoreError>> {
+    pub fn records(&self) -> impl Iterator<Item = Result<DecodedRecord, ArchiveError>> {
         self.decoder
             .decode(self.start, &self.bytes)
             .map(|record| record.map_err(|error| unreadable(&self.segment, &error)))
     }
 }
 
-fn unreadable(segment: &str, error: &DecodeError) -> RestoreError {
+fn unreadable(segment: &str, error: &DecodeError) -> ArchiveError {
     match error {
-        DecodeError::TooNew(record) => RestoreError::TooNew(*record),
+        DecodeError::TooNew(record) => ArchiveError::TooNew(*record),
         DecodeError::Incomplete { lsn, .. } | DecodeError::SegmentHeader { lsn, .. } | DecodeError::Bad { lsn, .. } => {
-            RestoreError::DamagedSegment { segment: segment.to_owned(), lsn: *lsn, reason: error.to_string() }
+            ArchiveError::DamagedSegment { segment: segment.to_owned(), lsn: *lsn, reason: error.to_string() }
         }
     }
 }
 
 impl Archive {
+    /// The complete segments along all of `history`.
+    pub fn along(repository: Repository, segment_size: SegmentSize, history: Arc<TimelineHistory>) -> Self {
+        Self {
+            repository,
+            segment_size,
+            history: Arc::clone(&history),
+            all: history,
+            received: None,
+            needed_until: Lsn::MAX,
+        }
+    }
+
     /// Lists the segments from `from` on, up to the first one that is missing.
     pub async fn locate(&self, from: Lsn) -> Result<Stretch, RepositoryError> {
+        Ok(self.stretch(&self.stored_names(from).await?, from))
+    }
+
+    /// Like [`Self::locate`], among the segments with the names in `stored`.
+    pub(super) fn stretch(&self, stored: &BTreeSet<String>, from: Lsn) -> Stretch {
         let size = self.segment_size;
-        let stored = self.stored_names(from).await?;
         let (mut segments, mut number) = (Vec::new(), size.segment_of(from));
         // The copy may end before a backup that was made later.
-        while let Some(segment) = self.find(&stored, number).filter(|segment| segment.end > from) {
+        while let Some(segment) = self.find(stored, number).filter(|segment| segment.end > from) {
             let end = segment.end;
             segments.push(segment);
             if end < size.start_of(number.next()) {
-                return Ok(Stretch { from, segments, missing: None });
+                return Stretch { from, segments, missing: None };
             }
             number = number.next();
         }
@@ -125,20 +143,8 @@ impl Archive {
             (stored > number && *name == self.name(&self.history, stored)).then_some(())
         };
         let has_later = stored.iter().any(|name| is_later(name).is_some())
-            || self.received.as_ref().is_some_and(|received| {
-                received.first() > size.start_of(number) && received.first() < received.end_on(&self.history, &self.all)
-            });
-        Ok(Stretch { from, segments, missing: has_later.then(|| self.name(&self.history, number)) })
-    }
-
-    /// Ends `stretch` with the first segment that a check has found damaged, and returns its name.
-    pub async fn end_at_known_damage(&self, stretch: &mut Stretch) -> Result<Option<String>, RepositoryError> {
-        let damaged = self.repository.notes().await?.damaged;
-        let Some(index) = stretch.segments.iter().position(|segment| damaged.contains(&segment.name)) else {
-            return Ok(None);
-        };
-        stretch.segments.truncate(index + 1);
-        Ok(Some(stretch.segments[index].name.clone()))
+            || self.received_range().is_some_and(|received| received.start > size.start_of(number));
+        Stretch { from, segments, missing: has_later.then(|| self.name(&self.history, number)) }
     }
 
     /// The names of the archived segments that may be needed.
@@ -150,9 +156,24 @@ impl Archive {
         let mut names = BTreeSet::new();
         for timeline in timelines {
             let first = segment_file_name(timeline, first, self.segment_size);
-            names.extend(self.repository.segments(timeline, Some(&first)).await?);
+            match self.repository.segments(timeline, Some(&first)).await {
+                Err(_) if self.first_segment_start(timeline).max(from) >= self.needed_until => {}
+                listed => names.extend(listed?),
+            }
         }
         Ok(names)
+    }
+
+    fn first_segment_start(&self, timeline: TimelineId) -> Lsn {
+        let switch = self.all.switches().iter().find(|switch| switch.timeline == timeline);
+        switch
+            .map_or(Lsn::INVALID, |switch| self.segment_size.start_of(self.segment_size.segment_of(switch.switch_lsn)))
+    }
+
+    /// The WAL that the newest part of a copy has on the followed timelines.
+    pub(super) fn received_range(&self) -> Option<Range<Lsn>> {
+        let received = self.received.as_ref()?;
+        Some(received.first()..received.end_on(&self.history, &self.all)).filter(|range| !range.is_empty())
     }
 
     fn name(&self, history: &TimelineHistory, number: SegmentNo) -> String {
@@ -172,7 +193,7 @@ impl Archive {
     }
 
     /// Converts the file that a restore command has delivered for a segment, from `from` on.
-    pub fn delivered(&self, number: SegmentNo, content: Bytes, from: Lsn) -> Result<Chunk, RestoreError> {
+    pub fn delivered(&self, number: SegmentNo, content: Bytes, from: Lsn) -> Result<Chunk, ArchiveError> {
         self.chunk(&self.whole(number), content, from)
     }
 
@@ -203,7 +224,7 @@ impl Archive {
         part: Range<Lsn>,
         command: &RestoreCommand<'_>,
         on_progress: impl Fn(),
-    ) -> Result<usize, RestoreError> {
+    ) -> Result<usize, ArchiveError> {
         let is_needed = |number: SegmentNo| self.segment_size.start_of(number).max(part.start) < part.end;
         let (mut number, mut count) = (self.segment_size.segment_of(part.start), 0);
         while is_needed(number) && self.obtain_of_any_timeline(number, command, &on_progress).await? {
@@ -224,7 +245,7 @@ impl Archive {
         number: SegmentNo,
         command: &RestoreCommand<'_>,
         on_progress: &impl Fn(),
-    ) -> Result<bool, RestoreError> {
+    ) -> Result<bool, ArchiveError> {
         let switch = self.all.end_of(self.history.latest()).unwrap_or(Lsn::MAX);
         let whole = Self { history: Arc::clone(&self.all), ..self.clone() };
         Ok(self.obtain(number, command, on_progress).await?
@@ -239,7 +260,7 @@ impl Archive {
         number: SegmentNo,
         command: &RestoreCommand<'_>,
         on_progress: &impl Fn(),
-    ) -> Result<bool, RestoreError> {
+    ) -> Result<bool, ArchiveError> {
         let (segment, begin) = (self.whole(number), self.segment_size.start_of(number));
         if self.repository.has_segment(segment.timeline, &segment.name).await? {
             return Ok(true);
@@ -248,7 +269,7 @@ impl Archive {
         let chunk = self.chunk(&segment, content.clone(), begin)?;
         // A damaged file must not get into the repository, so a restore can only end before it.
         match run_blocking(move || chunk.check()).await {
-            Err(DecodeError::TooNew(record)) => return Err(RestoreError::TooNew(record)),
+            Err(DecodeError::TooNew(record)) => return Err(ArchiveError::TooNew(record)),
             checked => checked.map_err(|error| self.damaged(&segment, begin, error.to_string()))?,
         }
         self.repository.put_segment(segment.timeline, &segment.name, content).await?;
@@ -260,8 +281,8 @@ impl Archive {
     pub fn read<T: Send + 'static>(
         &self,
         stretch: Stretch,
-        work: impl Fn(&Chunk) -> Result<T, RestoreError> + Clone + Send + 'static,
-    ) -> impl Stream<Item = Result<T, RestoreError>> {
+        work: impl Fn(&Chunk) -> Result<T, ArchiveError> + Clone + Send + 'static,
+    ) -> impl Stream<Item = Result<T, ArchiveError>> {
         let ahead = (AHEAD_BYTES / self.segment_size.get()).clamp(1, AHEAD_SEGMENTS_MAX);
         let (archive, from) = (self.clone(), stretch.from);
         let reading = stream::iter(stretch.segments).map(move |segment| {
@@ -275,9 +296,9 @@ impl Archive {
         reading.buffered(usize::try_from(ahead).expect("a small number"))
     }
 
-    async fn get(&self, segment: &Segment, from: Lsn) -> Result<Bytes, RestoreError> {
+    async fn get(&self, segment: &Segment, from: Lsn) -> Result<Bytes, ArchiveError> {
         if let Some(received) = self.received.as_ref().filter(|_| segment.is_received)
-            && let Some(content) = received.read(&segment.name).await
+            && let Some(content) = received.read(&segment.name).await?
         {
             return Ok(content);
         }
@@ -290,13 +311,13 @@ impl Archive {
     }
 
     /// The data is there up to `from`, which may lie in the segment.
-    fn damaged(&self, segment: &Segment, from: Lsn, reason: String) -> RestoreError {
+    fn damaged(&self, segment: &Segment, from: Lsn, reason: String) -> ArchiveError {
         let lsn = self.segment_size.start_of(segment.number).max(from);
-        RestoreError::DamagedSegment { segment: segment.name.clone(), lsn, reason }
+        ArchiveError::DamagedSegment { segment: segment.name.clone(), lsn, reason }
     }
 
     /// Converts the content of a segment file, from `from` on.
-    fn chunk(&self, segment: &Segment, content: Bytes, from: Lsn) -> Result<Chunk, RestoreError> {
+    fn chunk(&self, segment: &Segment, content: Bytes, from: Lsn) -> Result<Chunk, ArchiveError> {
         let Self { segment_size, history, repository, .. } = self;
         let begin = segment_size.start_of(segment.number);
         if content.len() as u64 != segment_size.get() {

@@ -1,12 +1,8 @@
 //! `--restore-command` fetches WAL that an `archive_command` has stored outside the repository.
 //!
-//! The restore reads all WAL from the repository, so what the command returns is stored there first. A repetition asks only
-//! for what is still missing.
-//!
 //! Only exit code 1, and those that the user names, mean that the archive lacks a file. Anything else ends the restore:
 //! otherwise a network error would look like the end of the archive.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,14 +13,11 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use understudy_rules::state::HistoryEntry;
 use understudy_types::data_dir::FETCHED;
-use understudy_types::{Lsn, SegmentNo, TimelineId, run_blocking};
-use understudy_wal::segment::segment_file_name_at;
+use understudy_types::{SegmentNo, TimelineId, run_blocking};
 use understudy_wal::{RealFiles, read_file};
 
-use super::catalog::Catalog;
-use crate::repository::{Repository, history_file_name, latest_of};
-use crate::restore::Request;
-use crate::restore::error::RestoreError;
+use super::error::ArchiveError;
+use crate::repository::{RepositoryError, history_file_name, latest_of};
 use crate::shell;
 
 /// The archive may lack the history of a timeline, because its primary was lost soon. A later one contains it.
@@ -39,14 +32,6 @@ pub const EXIT_CODE_MAX: u8 = 125;
 
 /// The names of the segments that the command does not have, and how it has said so.
 pub(crate) type Absent = BTreeMap<String, String>;
-
-/// What the command could not deliver.
-#[derive(Default)]
-pub(crate) struct Undelivered {
-    pub absent: Absent,
-    /// The first damaged segment. It matters only if the target lies after it.
-    pub damage: Option<RestoreError>,
-}
 
 /// The timeline histories that the command has delivered.
 #[derive(Default)]
@@ -65,7 +50,7 @@ pub(crate) fn segments_after(missing: SegmentNo) -> impl Iterator<Item = Segment
 
 pub(crate) struct RestoreCommand<'a> {
     command: &'a str,
-    /// See [`Request::absent_codes`].
+    /// The exit codes, besides 1, with which the command says that the archive lacks a file.
     absent_codes: &'a [u8],
     absent: Mutex<Absent>,
     /// Where the command puts what it is asked for.
@@ -74,53 +59,6 @@ pub(crate) struct RestoreCommand<'a> {
     oldest: String,
     /// `None` for a command that runs at a terminal, where the user can end it.
     time_max: Option<Duration>,
-}
-
-/// Stores in `repository` what the restore command of `request` has, as far as the request may need it. `continued`
-/// is where an earlier restore began, or paused.
-pub(crate) async fn fetch_wal(
-    repository: &Repository,
-    request: &Request,
-    command: &str,
-    data_dir: &Path,
-    continued: Option<Lsn>,
-    on_progress: impl Fn(u64),
-) -> Result<Undelivered, RestoreError> {
-    let catalog = Catalog::read(repository, None, &[]).await?;
-    let oldest = catalog.oldest();
-    let history = catalog.archive(&oldest.history)?.history;
-    let oldest = segment_file_name_at(&history, oldest.at.lsn, oldest.segment_size);
-    let command = RestoreCommand::new(command, &request.absent_codes, data_dir, oldest, None);
-    let histories = command.histories(catalog.latest(), true).await?;
-    for history in &histories.found {
-        repository.put_history(history).await?;
-    }
-    let missing = histories.missing.map(|answer| {
-        let hint = "without --restore-command, only what the repository has is restored";
-        command.failed(&history_file_name(catalog.latest()), format!("{answer}; {hint}"))
-    });
-
-    let catalog = Catalog::read(repository, None, &[]).await?;
-    let (mut parts, archive) = catalog.needed_wal(request).await?;
-    let first = parts.first().map(|part| part.start);
-    parts.extend(continued.zip(first).map(|(from, until)| from..until));
-    let (fetched, mut found, mut damage) = (Cell::new(0), 0, None);
-    for part in parts {
-        let on_segment = || {
-            fetched.set(fetched.get() + archive.segment_size.get());
-            on_progress(fetched.get());
-        };
-        match archive.complete(part, &command, on_segment).await {
-            Ok(count) => found += count,
-            Err(error @ RestoreError::DamagedSegment { .. }) if request.target.is_searched() => {
-                damage.get_or_insert(error);
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    // Otherwise a command that never works would look like an archive without WAL.
-    missing.filter(|_| found == 0 && damage.is_none()).map_or(Ok(()), Err)?;
-    Ok(Undelivered { absent: command.absent.into_inner(), damage })
 }
 
 impl<'a> RestoreCommand<'a> {
@@ -136,7 +74,7 @@ impl<'a> RestoreCommand<'a> {
 
     /// Asks for the history of `known` and of later timelines. Without `searches`, it looks only one timeline ahead while all is
     /// well. A damaged history is an error unless the caller knows it, or a later one contains it.
-    pub async fn histories(&self, known: TimelineId, mut searches: bool) -> Result<Histories, RestoreError> {
+    pub async fn histories(&self, known: TimelineId, mut searches: bool) -> Result<Histories, ArchiveError> {
         let (mut histories, mut damage) = (Histories::default(), None);
         let (mut asked, mut latest) = (known, known);
         while asked.get() <= latest.get().saturating_add(if searches { MISSING_TIMELINES_MAX } else { 1 }) {
@@ -162,16 +100,16 @@ impl<'a> RestoreCommand<'a> {
     }
 
     /// Returns `None` if the archive does not have the file.
-    pub async fn get(&self, name: &str) -> Result<Option<Bytes>, RestoreError> {
+    pub async fn get(&self, name: &str) -> Result<Option<Bytes>, ArchiveError> {
         let answer = self.run(name).await?;
         let note = |why| self.absent.lock().insert(name.to_owned(), why);
         Ok(answer.map_err(note).ok())
     }
 
     /// Returns the content of a file, or why the archive does not have it.
-    pub async fn run(&self, name: &str) -> Result<Result<Bytes, String>, RestoreError> {
+    pub async fn run(&self, name: &str) -> Result<Result<Bytes, String>, ArchiveError> {
         let path = self.file.display().to_string();
-        self.remove().await.map_err(RestoreError::io("remove", &self.file))?;
+        self.remove().await.map_err(RepositoryError::io("remove", &self.file))?;
         let values = [('p', path.as_str()), ('f', name), ('r', self.oldest.as_str())];
         let ended = match self.time_max {
             Some(time_max) => timeout(time_max, shell::run(self.command, &values))
@@ -194,10 +132,10 @@ impl<'a> RestoreCommand<'a> {
         }
         let file = self.file.clone();
         let content = run_blocking(move || read_file(&RealFiles, &file)).await;
-        let content = content.map_err(RestoreError::io("read", &self.file))?;
+        let content = content.map_err(RepositoryError::io("read", &self.file))?;
         let content =
             content.ok_or_else(|| self.failed(name, format!("it returned 0, but did not create {path} (%p)")))?;
-        self.remove().await.map_err(RestoreError::io("remove", &self.file))?;
+        self.remove().await.map_err(RepositoryError::io("remove", &self.file))?;
         Ok(Ok(content.into()))
     }
 
@@ -208,7 +146,11 @@ impl<'a> RestoreCommand<'a> {
         }
     }
 
-    fn failed(&self, name: &str, reason: String) -> RestoreError {
-        RestoreError::Command { name: name.to_owned(), reason }
+    pub fn into_absent(self) -> Absent {
+        self.absent.into_inner()
+    }
+
+    pub fn failed(&self, name: &str, reason: String) -> ArchiveError {
+        ArchiveError::Command { name: name.to_owned(), reason }
     }
 }

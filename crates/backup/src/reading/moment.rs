@@ -19,7 +19,7 @@ use std::ops::RangeInclusive;
 use understudy_engine::RECORD_TIME_AHEAD_US_MAX;
 use understudy_wal::{DecodedRecord, Record};
 
-use crate::restore::error::{Reachable, RestoreError};
+use super::Reachable;
 
 /// How much the clock of whoever searches may differ from a correct one, in microseconds.
 pub const CLOCK_ERROR_US_MAX: i64 = 60_000_000;
@@ -88,7 +88,7 @@ impl Run {
 }
 
 #[derive(Debug)]
-pub enum Found {
+pub enum Found<E> {
     /// The last record before the moment.
     At(Reachable),
     /// Commits between these two records may have been made before the moment or after it.
@@ -96,11 +96,11 @@ pub enum Found {
     /// No record lies before the moment.
     TooEarly,
     /// WAL is missing that may have commits before the moment.
-    Unreachable(RestoreError),
+    Unreachable(E),
 }
 
-/// Takes the records in the order of the WAL.
-pub struct MomentSearch {
+/// Takes the records in the order of the WAL. `E` says why some are missing.
+pub struct MomentSearch<E> {
     moment_us: i64,
     plausible_us: RangeInclusive<i64>,
     run: Option<Run>,
@@ -118,10 +118,10 @@ pub struct MomentSearch {
     has_passed: bool,
     /// No time that can be trusted shows that the last record lies after the moment.
     is_before: bool,
-    unreachable: Option<RestoreError>,
+    unreachable: Option<E>,
 }
 
-impl MomentSearch {
+impl<E> MomentSearch<E> {
     /// `created_us` is when the cluster was created.
     pub fn new(moment_us: i64, created_us: i64, now_us: i64) -> Self {
         // A bound that excludes the moment itself comes from a wrong clock.
@@ -171,7 +171,7 @@ impl MomentSearch {
     }
 
     /// The records after the last one are missing, for this reason.
-    pub fn interrupt(&mut self, why: RestoreError) {
+    pub fn interrupt(&mut self, why: E) {
         self.end_run();
         if self.is_before {
             self.unreachable.get_or_insert(why);
@@ -202,7 +202,7 @@ impl MomentSearch {
         }
     }
 
-    pub fn finish(mut self) -> Found {
+    pub fn finish(mut self) -> Found<E> {
         self.end_run();
         match (self.low.or(self.first).zip(self.high), self.unreachable) {
             (None, _) => Found::TooEarly,
@@ -221,7 +221,7 @@ mod tests {
 
     const SECOND_US: i64 = 1_000_000;
 
-    fn search(moment_s: i64) -> MomentSearch {
+    fn search(moment_s: i64) -> MomentSearch<String> {
         MomentSearch::new(moment_s * SECOND_US, 0, 10_000 * SECOND_US)
     }
 
@@ -236,7 +236,7 @@ mod tests {
                 "f" => (Kind::Filler, 1_000),
                 "h" => (Kind::EndOfBatch, 40),
                 _ => {
-                    search.interrupt(RestoreError::Gap { segment: number.to_string() });
+                    search.interrupt(number.to_string());
                     continue;
                 }
             };
@@ -247,8 +247,7 @@ mod tests {
             Found::At(at) => at.lsn.get().to_string(),
             Found::Between(low, high) => format!("{} to {}", low.lsn.get(), high.lsn.get()),
             Found::TooEarly => "too early".to_owned(),
-            Found::Unreachable(RestoreError::Gap { segment }) => format!("missing {segment}"),
-            Found::Unreachable(other) => panic!("{other}"),
+            Found::Unreachable(segment) => format!("missing {segment}"),
         }
     }
 

@@ -7,8 +7,8 @@ use understudy_types::{Lsn, SegmentSize, TimelineHistory};
 use understudy_wal::DecodedRecord;
 
 use super::archive::{Archive, Stretch};
+use super::{ArchiveError, Reachable};
 use crate::repository::{BackupManifest, Repository, RepositoryError};
-use crate::restore::error::{Reachable, RestoreError};
 
 /// What one segment contains.
 pub(crate) struct Scanned<T> {
@@ -16,7 +16,7 @@ pub(crate) struct Scanned<T> {
     /// The last record that is undamaged.
     pub last: Option<Reachable>,
     /// Why the rest of the segment cannot be read.
-    pub damage: Option<RestoreError>,
+    pub damage: Option<ArchiveError>,
 }
 
 impl Archive {
@@ -26,7 +26,7 @@ impl Archive {
         stretch: Stretch,
         until: Lsn,
         select: impl Fn(DecodedRecord) -> Option<T> + Clone + Send + 'static,
-    ) -> impl Stream<Item = Result<Scanned<T>, RestoreError>> {
+    ) -> impl Stream<Item = Result<Scanned<T>, ArchiveError>> {
         let segments = self.read(stretch.until(until, self.segment_size), move |chunk| {
             let mut scanned = Scanned { found: Vec::new(), last: None, damage: None };
             for record in chunk.records() {
@@ -49,12 +49,15 @@ impl Archive {
             }
             Ok(scanned)
         });
-        segments.map(|scanned| match scanned {
+        segments.map(move |scanned| match scanned {
             // An expiry may have removed the segment since it was listed.
             Err(
-                error @ (RestoreError::DamagedSegment { .. }
-                | RestoreError::Repository(RepositoryError::Missing { .. })),
+                error @ (ArchiveError::DamagedSegment { .. }
+                | ArchiveError::Repository(RepositoryError::Missing { .. })),
             ) => Ok(Scanned { found: Vec::new(), last: None, damage: Some(error) }),
+            Err(ArchiveError::Repository(error)) if self.repository.is_fault_of_entry(&error) => {
+                Ok(Scanned { found: Vec::new(), last: None, damage: Some(error.into()) })
+            }
             scanned => scanned,
         })
     }
@@ -65,7 +68,7 @@ impl Archive {
         backup: &BackupManifest,
         stretch: Stretch,
         until: Lsn,
-    ) -> Result<Reachable, RestoreError> {
+    ) -> Result<Reachable, ArchiveError> {
         let mut segments = std::pin::pin!(self.scan(stretch, until, |_| None::<()>));
         let mut end = Reachable::of(backup);
         while let Some(Scanned { last, damage, .. }) = segments.next().await.transpose()? {
@@ -83,13 +86,13 @@ pub async fn archived_after(
     history: Arc<TimelineHistory>,
     segment_size: SegmentSize,
     from: Lsn,
-) -> (Option<Reachable>, Option<RestoreError>) {
-    let archive = Archive { repository, segment_size, history: Arc::clone(&history), all: history, received: None };
+) -> (Option<Reachable>, Option<ArchiveError>) {
+    let archive = Archive::along(repository, segment_size, history);
     let Stretch { from, mut segments, missing } = match archive.locate(from).await {
         Ok(stretch) => stretch,
         Err(error) => return (None, Some(error.into())),
     };
-    let mut problem = missing.map(|segment| RestoreError::Gap { segment });
+    let mut problem = missing.map(|segment| ArchiveError::Gap { segment });
     while let Some(segment) = segments.pop() {
         let stretch = Stretch { from, segments: vec![segment], missing: None };
         match std::pin::pin!(archive.scan(stretch, Lsn::MAX, |_| None::<()>)).next().await {

@@ -7,8 +7,8 @@ use understudy_types::{Lsn, SegmentNo, SegmentSize, TimelineHistory, run_blockin
 use understudy_wal::DecodedRecord;
 
 use super::archive::{Archive, Chunk};
+use super::error::ArchiveError;
 use crate::repository::Repository;
-use crate::restore::error::RestoreError;
 
 /// The records of a segment that were not taken yet.
 pub struct ArchivedSegment(Chunk);
@@ -20,9 +20,9 @@ impl ArchivedSegment {
         history: TimelineHistory,
         segment_size: SegmentSize,
         number: SegmentNo,
-    ) -> Result<Option<Self>, RestoreError> {
+    ) -> Result<Option<Self>, ArchiveError> {
         let history = Arc::new(history);
-        let archive = Archive { repository, segment_size, history: Arc::clone(&history), all: history, received: None };
+        let archive = Archive::along(repository, segment_size, history);
         let segment = archive.whole(number);
         let Some(content) = archive.repository.get_segment(segment.timeline, &segment.name).await? else {
             return Ok(None);
@@ -38,7 +38,7 @@ impl ArchivedSegment {
     }
 
     /// Takes the records that end after `after`, until they have `bytes_min` bytes. Earlier ones are dropped.
-    pub fn take(&mut self, after: Lsn, bytes_min: u64) -> Result<Vec<DecodedRecord>, RestoreError> {
+    pub fn take(&mut self, after: Lsn, bytes_min: u64) -> Result<Vec<DecodedRecord>, ArchiveError> {
         let mut records = Vec::new();
         let mut end = self.0.start;
         for record in self.0.records() {

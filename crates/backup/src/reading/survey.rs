@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use tokio::time::Instant;
-use understudy_rules::settings::ArchiveMode;
 use understudy_types::{Lsn, NodeName, Position, RestorePointName};
 use understudy_wal::{DecodedRecord, Record};
 
-use super::archive::{Archive, Stretch};
-use super::catalog::Catalog;
+use super::archive::Stretch;
+use super::index::Index;
 use super::scan::Scanned;
-use crate::repository::{BackupManifest, Listing, Repository};
-use crate::restore::error::{Reachable, RestoreError};
+use super::wal::ArchivedWal;
+use super::{ArchiveError, Reachable};
+use crate::repository::BackupManifest;
 
 /// The search for restore points ends when it has found this many.
 const RESTORE_POINTS_MAX: usize = 1_000;
@@ -47,26 +47,28 @@ pub struct RestorePoint {
     pub time_us: i64,
 }
 
-/// `backups` are those in `repository`. Only the WAL shows restore points: the newest is read first, for `search_time`.
-pub async fn survey(
-    repository: &Repository,
-    backups: Vec<BackupManifest>,
-    search_time: Duration,
-) -> Result<Survey, RestoreError> {
-    let Some(newest) = backups.iter().max_by_key(|backup| backup.at) else { return Ok(Survey::default()) };
-    let has_own_archive = newest.settings.archive_mode == ArchiveMode::Always
-        && repository.clone().below(newest.node.as_str()).check_archive().await.is_ok();
-    let mut survey = Survey { archive_of: has_own_archive.then(|| newest.node.clone()), ..Survey::default() };
-    let listing = Listing { readable: backups, unreadable: Vec::new() };
-    let catalog = Catalog::of(repository, listing, survey.archive_of.as_ref()).await?;
-    let (archive, began) = (catalog.archive(&catalog.history)?, Instant::now());
-    for backup in catalog.backups_on(&catalog.history)? {
-        if survey.spans.last().is_none_or(|span| span.until.lsn < backup.at.lsn) {
-            survey.add_span(&archive, backup, search_time.saturating_sub(began.elapsed())).await?;
+/// `index` must have its [contents](Index::list_contents). Only the WAL shows restore points: the newest is read first, for
+/// `search_time`.
+pub async fn survey(index: &Index, search_time: Duration) -> Result<Survey, ArchiveError> {
+    let whole = index.backups.iter().filter(|backup| index.flaw_of(backup).is_none()).max_by_key(|backup| backup.at);
+    let Some(newest) = whole else { return Ok(Survey::default()) };
+    let mut survey = Survey { archive_of: index.archiving_node(newest).await?, ..Survey::default() };
+
+    // A restore looks where the backup says, which may be none of the archives in the index.
+    let place = index.archive_of(survey.archive_of.as_ref());
+    let known = index.archives.iter().find(|wal| wal.repository.url() == place.url());
+    let other =
+        if known.is_none() { Box::pin(index.list_archives(&[(place, Lsn::INVALID)])).await? } else { Vec::new() };
+    let wal = known.unwrap_or_else(|| &other[0]);
+
+    let began = Instant::now();
+    for backup in index.backups_on(&wal.history)? {
+        if index.flaw_of(backup).is_none() && survey.spans.last().is_none_or(|span| span.until.lsn < backup.at.lsn) {
+            survey.add_span(wal, backup, search_time.saturating_sub(began.elapsed())).await?;
         }
     }
     if let Some(last) = survey.spans.last_mut().filter(|last| last.problem.is_none()) {
-        last.problem = catalog.unusable_wal.map(|why| format!("the end of the archive cannot be used: {why}"));
+        last.problem = wal.unusable_wal.as_ref().map(|why| format!("the end of the archive cannot be used: {why}"));
     }
     Ok(survey)
 }
@@ -74,16 +76,13 @@ pub async fn survey(
 impl Survey {
     async fn add_span(
         &mut self,
-        archive: &Archive,
+        wal: &ArchivedWal,
         backup: &BackupManifest,
         search_time: Duration,
-    ) -> Result<(), RestoreError> {
+    ) -> Result<(), ArchiveError> {
         let began = Instant::now();
-        let mut stretch = archive.locate(backup.at.lsn).await?;
-        let damaged = archive.end_at_known_damage(&mut stretch).await?;
-        let Stretch { from, mut segments, missing } = stretch;
-        let missing = missing.map(|segment| format!("WAL segment {segment} is missing"));
-        let mut problem = damaged.map(|segment| format!("WAL segment {segment} is damaged")).or(missing);
+        let archive = wal.along(&wal.history)?;
+        let (Stretch { from, mut segments, .. }, mut problem) = wal.usable_from(&archive, backup.at.lsn);
 
         let (mut unread, mut until, mut points) = (segments.len(), None, Vec::new());
         segments.reverse();

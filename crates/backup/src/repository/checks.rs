@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use understudy_rules::members::sources::BackupDoubts;
 
 use super::manifest::{seal, unseal};
-use super::{Repository, RepositoryError};
+use super::{BackupManifest, Listed, Repository, RepositoryError};
 
 const FORMAT_VERSION: u32 = 1;
 const DAMAGED: &str = ".damaged";
@@ -31,6 +31,29 @@ pub struct Notes {
     checks: BTreeSet<u64>,
 }
 
+impl Notes {
+    pub(crate) fn mark_doubted(&self, backups: &mut [BackupManifest]) {
+        for backup in backups {
+            backup.doubted |= self.doubted.contains(&backup.id);
+        }
+    }
+}
+
+/// What a list shows of an object. Writing to the object changes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Fingerprint {
+    /// As stored.
+    pub bytes: u64,
+    /// Unix time, by the clock of the repository.
+    pub changed_us: i64,
+}
+
+impl Fingerprint {
+    pub(crate) fn of(listed: &Listed) -> Self {
+        Self { bytes: listed.size, changed_us: listed.changed_us }
+    }
+}
+
 /// Times are Unix time in microseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Check {
@@ -39,6 +62,9 @@ pub struct Check {
     pub unread: BTreeMap<String, String>,
     /// When each object was last read or tried, in this check or an earlier one.
     pub read_us: BTreeMap<String, i64>,
+    /// The files of backups as they were written, or last found whole, by their digests. Earlier releases ignore this.
+    #[serde(default)]
+    pub intact: BTreeMap<String, Fingerprint>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -90,7 +90,7 @@ impl RepositoryError {
     }
 
     /// For `map_err`: adds the operation and the path to an IO error of a local file.
-    pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io { action, path, source }
     }

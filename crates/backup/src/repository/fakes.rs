@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::StreamExt;
+use object_store::client::{HttpError, HttpErrorKind};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
-    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions,
-    PutOptions, PutPayload, PutResult, Result, UploadPart,
+    CopyOptions, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    ObjectStoreExt, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 use parking_lot::Mutex;
 use tokio_stream::Stream;
@@ -29,6 +30,8 @@ pub enum Fault {
     Hangs,
     /// All writes share a link of 512 KiB/s.
     Slow,
+    /// This many transfers lose their connection, too late for a retry by `object_store`.
+    Resets(u32),
 }
 
 /// Clones share their content and the fault.
@@ -74,19 +77,29 @@ impl FaultyStore {
         *self.fault.lock()
     }
 
+    fn check_connection(&self) -> Result<()> {
+        let mut fault = self.fault.lock();
+        let Fault::Resets(left @ 1..) = *fault else { return Ok(()) };
+        *fault = Fault::Resets(left - 1);
+        let reset =
+            HttpError::new(HttpErrorKind::Interrupted, std::io::Error::from(std::io::ErrorKind::ConnectionReset));
+        Err(object_store::Error::Generic { store: "FaultyStore", source: reset.into() })
+    }
+
     /// Concurrent writes take turns on the link.
     async fn send(&self, bytes: usize) -> Result<()> {
         for _ in (0..bytes).step_by(64 << 10).filter(|_| self.fault() == Fault::Slow) {
             let _turn = self.link.lock().await;
             tokio::time::sleep(std::time::Duration::from_millis(125)).await;
         }
+        self.check_connection()?;
         self.check().await
     }
 
     async fn check(&self) -> Result<()> {
         self.delay().await;
         match self.fault() {
-            Fault::None | Fault::AnswerLost | Fault::Slow => Ok(()),
+            Fault::None | Fault::AnswerLost | Fault::Slow | Fault::Resets(_) => Ok(()),
             Fault::Refused => Err(error("the store is away")),
             Fault::Hangs => std::future::pending().await,
         }
@@ -116,7 +129,13 @@ impl ObjectStore for FaultyStore {
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
         self.check().await?;
-        self.inner.get_opts(location, options).await
+        let has_body = !options.head;
+        let mut found = self.inner.get_opts(location, options).await?;
+        if has_body && let Err(reset) = self.check_connection() {
+            let first_half = self.inner.get_range(location, 0..found.meta.size / 2).await;
+            found.payload = GetResultPayload::Stream(futures::stream::iter([first_half, Err(reset)]).boxed());
+        }
+        Ok(found)
     }
 
     fn delete_stream(&self, locations: Stored<Path>) -> Stored<Path> {
@@ -133,7 +152,7 @@ impl ObjectStore for FaultyStore {
 
     fn list(&self, prefix: Option<&Path>) -> Stored<ObjectMeta> {
         match self.fault() {
-            Fault::None | Fault::AnswerLost | Fault::Slow => {
+            Fault::None | Fault::AnswerLost | Fault::Slow | Fault::Resets(_) => {
                 let (delayed, prefix) = (self.clone(), prefix.cloned());
                 let list = async move {
                     delayed.delay().await;

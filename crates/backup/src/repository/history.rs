@@ -180,9 +180,7 @@ impl Repository {
 
     /// The timelines whose history is stored, in ascending order.
     async fn history_timelines(&self) -> Result<Vec<TimelineId>, RepositoryError> {
-        let (_, objects) = self.store.names_in(&self.path("wal")).await?;
-        let number = |name: &String| u32::from_str_radix(name.strip_suffix(".history")?, 16).ok();
-        Ok(objects.iter().filter_map(number).map(TimelineId::new).collect())
+        Ok(self.timelines().await?.with_history)
     }
 
     pub(crate) fn conflict(&self, conflict: Conflict) -> RepositoryError {

@@ -47,7 +47,7 @@ use tokio::time::Instant;
 use understudy_engine::{Clock, SystemClock};
 
 use super::manifest::{BackupManifest, Listing};
-use super::{Repository, RepositoryError};
+use super::{Listed, Repository, RepositoryError};
 
 /// How long a hold keeps what it names.
 pub const HOLD_TIME: Duration = Duration::from_secs(24 * 3_600);
@@ -59,7 +59,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Holds {
-    pub active: Listing<BackupManifest>,
+    /// With their names.
+    pub active: Listing<(String, BackupManifest)>,
     /// The names of those that are older than [`HOLD_TIME`].
     pub expired: Vec<String>,
 }
@@ -70,7 +71,7 @@ pub struct Announcement {
     path: String,
     began: Instant,
     /// By the clock of the object store, in microseconds since 1970.
-    now_us: i64,
+    pub now_us: i64,
 }
 
 impl Announcement {
@@ -78,10 +79,10 @@ impl Announcement {
     pub fn is_over(&self) -> bool {
         self.began.elapsed() >= EXPIRY_TIME_MAX / 4
     }
+}
 
-    fn is_expired(&self, written_us: i64) -> bool {
-        u128::try_from(self.now_us - written_us).is_ok_and(|age_us| age_us >= HOLD_TIME.as_micros())
-    }
+fn is_expired(written_us: i64, now_us: i64) -> bool {
+    u128::try_from(now_us.saturating_sub(written_us)).is_ok_and(|age_us| age_us >= HOLD_TIME.as_micros())
 }
 
 impl Repository {
@@ -98,14 +99,20 @@ impl Repository {
         }
     }
 
-    /// The holds at the time of an announcement. Those that are over are not read, so damage to them does not matter.
-    pub async fn holds(&self, announcement: &Announcement) -> Result<Holds, RepositoryError> {
+    /// The holds at the Unix time `now_us`. Those that are over are not read, so damage to them does not matter. Those in an
+    /// `earlier` result are not read again.
+    pub async fn holds(&self, now_us: i64, mut earlier: Holds) -> Result<Holds, RepositoryError> {
         let mut holds = Holds::default();
         for listed in self.store.list_each(&self.path("holds")).await? {
             match listed {
-                Ok(listed) if announcement.is_expired(listed.modified_us) => holds.expired.push(listed.name),
-                Ok(listed) => {
-                    holds.active.add(self.read_manifest(&self.path(&format!("holds/{}", listed.name))).await)?
+                Ok(listed) if is_expired(listed.modified_us, now_us) => holds.expired.push(listed.name),
+                Ok(Listed { name, .. }) => {
+                    let known = &mut earlier.active.readable;
+                    let read = match known.iter().position(|(other, _)| *other == name) {
+                        Some(index) => Ok(Some(known.swap_remove(index).1)),
+                        None => self.read_manifest(&self.path(&format!("holds/{name}"))).await,
+                    };
+                    holds.active.add(read.map(|hold| Some((name, hold?))))?;
                 }
                 Err(error) => holds.active.unreadable.push(error),
             }
@@ -128,7 +135,14 @@ impl Repository {
     pub async fn announce_expiry(&self) -> Result<Announcement, RepositoryError> {
         let began = Instant::now();
         let mut number = SystemClock.now_us();
-        while !self.store.create(&self.path(&format!("expiring/{number}")), Bytes::new()).await? {
+        // A request that was repeated finds its own announcement. Backups would wait for it if it were left behind.
+        let token = Bytes::from(getrandom::u64().expect("the system has random numbers").to_string());
+        loop {
+            let path = self.path(&format!("expiring/{number}"));
+            if self.store.create(&path, token.clone()).await? || self.store.read(&path).await?.as_ref() == Some(&token)
+            {
+                break;
+            }
             number += 1;
         }
         let name = number.to_string();

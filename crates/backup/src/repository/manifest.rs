@@ -170,20 +170,24 @@ impl Repository {
 
     /// All backups, the oldest first. Returns an error only if they cannot be listed.
     pub async fn backups(&self) -> Result<Listing<BackupManifest>, RepositoryError> {
+        let mut backups = self.manifests().await?;
+        self.notes().await?.mark_doubted(&mut backups.readable);
+        Ok(backups)
+    }
+
+    /// Like [`Repository::backups`], without the doubts that arose later.
+    pub async fn manifests(&self) -> Result<Listing<BackupManifest>, RepositoryError> {
         let mut backups = Listing::<BackupManifest>::default();
         for listed in self.store.list_each(&self.path("backups")).await? {
             match listed {
                 Ok(listed) if listed.name.ends_with(".json") => {
+                    // A key that cannot be read is no fault of this manifest.
+                    self.store.cipher().await?;
                     backups.add(self.read_manifest(&self.path(&format!("backups/{}", listed.name))).await)?;
                 }
                 Ok(_) => {}
                 Err(error) => backups.unreadable.push(error),
             }
-        }
-
-        let doubted = self.notes().await?.doubted;
-        for backup in &mut backups.readable {
-            backup.doubted |= doubted.contains(&backup.id);
         }
         Ok(backups)
     }

@@ -3,7 +3,7 @@
 //! Objects of the same name have the same content, so an upload that finds the name taken has nothing to do, unless the object
 //! is damaged or unreadable. The object gets its name only if the bytes that were read are those that were hashed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -16,9 +16,10 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::{Elapsed, Stream, StreamExt};
 
+use super::checks::Fingerprint;
 use super::compression::{encoder, level_for};
 use super::error::RepositoryError;
-use super::store::{Cipher, Listed};
+use super::store::{Cipher, Failure, Listed};
 use super::{Put, Repository};
 use crate::seed::digest::{Algorithm, Hasher};
 use crate::seed::manifest::Digest;
@@ -35,8 +36,30 @@ pub struct StoredObject {
     pub digest: Digest,
     /// As stored, in bytes.
     pub size: u64,
-    /// Unix time in microseconds.
-    pub modified_us: i64,
+}
+
+/// The list of all files of base backups.
+#[derive(Debug, Default)]
+pub(crate) struct StoredObjects {
+    pub files: BTreeMap<Digest, Listed>,
+    /// The directories that cannot be listed. Their names are the beginnings of digests.
+    pub unlisted: Vec<Listed>,
+}
+
+impl StoredObjects {
+    /// The entry of a file, or of the directory that may hide it. `None` if the file does not exist.
+    pub fn get(&self, digest: Digest) -> Option<&Listed> {
+        self.files.get(&digest).or_else(|| self.unlisted.iter().find(|dir| digest.to_string().starts_with(&dir.name)))
+    }
+}
+
+/// The files that a new backup finds in the repository, without those that are known to be bad.
+#[derive(Debug, Default)]
+pub struct Reusable {
+    /// The last check vouches for them, and they have not changed since.
+    pub unchanged: BTreeSet<Digest>,
+    /// They must be read before they are reused.
+    pub unchecked: BTreeSet<Digest>,
 }
 
 impl Repository {
@@ -61,7 +84,7 @@ impl Repository {
 
     /// Stores `file`, whose SHA-256 is `digest`, unless the repository has a copy that can be read.
     pub async fn put_object(&self, digest: Digest, file: &Path) -> Result<Put, RepositoryError> {
-        self.put_file(digest, file, Expected::Digest(Box::new(Hasher::new(Algorithm::Sha256)), digest)).await
+        self.put_file(digest, file, || Expected::Digest(Box::new(Hasher::new(Algorithm::Sha256)), digest)).await
     }
 
     /// Like [`Self::put_object`], but compares only the CRC32C that was computed together with `digest`.
@@ -71,10 +94,15 @@ impl Repository {
         crc: u32,
         file: &Path,
     ) -> Result<Put, RepositoryError> {
-        self.put_file(digest, file, Expected::Crc { found: 0, wanted: crc }).await
+        self.put_file(digest, file, || Expected::Crc { found: 0, wanted: crc }).await
     }
 
-    async fn put_file(&self, digest: Digest, file: &Path, expected: Expected) -> Result<Put, RepositoryError> {
+    async fn put_file(
+        &self,
+        digest: Digest,
+        file: &Path,
+        expected: impl Fn() -> Expected,
+    ) -> Result<Put, RepositoryError> {
         let is_damaged = self.is_noted_damaged(&digest.to_string()).await?;
         let replaces = is_damaged
             || match self.check_object(digest).await {
@@ -87,6 +115,21 @@ impl Repository {
             self.store.prove_key().await?;
         }
 
+        let upload = || self.upload_file(digest, file, expected(), replaces);
+        let put = self.store.repeat(&self.object_path(digest), upload).await?;
+        if is_damaged {
+            self.forget_damage(&digest.to_string()).await?;
+        }
+        Ok(put)
+    }
+
+    async fn upload_file(
+        &self,
+        digest: Digest,
+        file: &Path,
+        expected: Expected,
+        replaces: bool,
+    ) -> Result<Put, Failure> {
         let cipher = self.store.cipher_for_writes().await?;
         let size = file.metadata().map_err(RepositoryError::io("read", file))?.len();
         let part_bytes = PART_BYTES.max(usize::try_from(size / PARTS_MAX).unwrap_or(PART_BYTES));
@@ -107,12 +150,7 @@ impl Repository {
                 Err(error) => Err(RepositoryError::io("read", file)(error.into())),
             }
         });
-        let put = uploading.await?;
-
-        if is_damaged {
-            self.forget_damage(&digest.to_string()).await?;
-        }
-        Ok(put)
+        uploading.await
     }
 
     /// Uploads the parts, and names the object after `verified` has succeeded.
@@ -122,13 +160,14 @@ impl Repository {
         replaces: bool,
         mut parts: mpsc::Receiver<Bytes>,
         verified: impl Future<Output = Result<(), RepositoryError>>,
-    ) -> Result<Put, RepositoryError> {
+    ) -> Result<Put, Failure> {
         let path = &self.object_path(digest);
         let first = parts.recv().await.unwrap_or_default();
         let Some(second) = parts.recv().await else {
             verified.await?;
             if replaces {
-                return self.store.replace_raw(path, first).await.map(|()| Put::Created);
+                self.store.replace_raw(path, first).await?;
+                return Ok(Put::Created);
             }
             let is_new = self.store.create_raw(path, first).await?;
             return Ok(if is_new { Put::Created } else { Put::Identical });
@@ -151,7 +190,7 @@ impl Repository {
         }
     }
 
-    async fn open_object(&self, digest: Digest) -> Result<Download, RepositoryError> {
+    async fn open_object(&self, digest: Digest) -> Result<Download, Failure> {
         let path = self.object_path(digest);
         let object = self.store.url_of(&path);
         let missing = || RepositoryError::Missing { object: object.clone() };
@@ -169,6 +208,10 @@ impl Repository {
 
     /// Writes the content to the file `to` and syncs it, but not its directory. After an error there is no such file.
     pub async fn get_object(&self, digest: Digest, to: &Path) -> Result<(), RepositoryError> {
+        self.store.repeat(&self.object_path(digest), || self.download_to(digest, to)).await
+    }
+
+    async fn download_to(&self, digest: Digest, to: &Path) -> Result<(), Failure> {
         let download = self.open_object(digest).await?;
         let target = to.to_owned();
         run_blocking(move || {
@@ -184,39 +227,68 @@ impl Repository {
             written
         })
         .await
+        .map_err(Failure::of_body)
     }
 
     /// Reads the object and compares its content with its digest.
     pub async fn check_object(&self, digest: Digest) -> Result<(), RepositoryError> {
-        let download = self.open_object(digest).await?;
-        run_blocking(move || download.unpack(|_| Ok(()))).await
+        let check = || async {
+            let download = self.open_object(digest).await?;
+            run_blocking(move || download.unpack(|_| Ok(()))).await.map_err(Failure::of_body)
+        };
+        self.store.repeat(&self.object_path(digest), check).await
     }
 
     pub async fn has_object(&self, digest: Digest) -> Result<bool, RepositoryError> {
         self.store.exists(&self.object_path(digest)).await
     }
 
+    pub(crate) async fn stored_objects(&self) -> Result<StoredObjects, RepositoryError> {
+        let mut objects = StoredObjects::default();
+        for listed in self.store.list(&self.path("objects"), None).await? {
+            if let Some(digest) = listed.name.strip_suffix(".zst").and_then(|name| name.parse().ok()) {
+                objects.files.insert(digest, listed);
+            } else if listed.fault.is_some() && u8::from_str_radix(&listed.name, 16).is_ok() {
+                objects.unlisted.push(listed);
+            }
+        }
+        Ok(objects)
+    }
+
+    /// The objects that can be examined.
     pub async fn objects(&self) -> Result<Vec<StoredObject>, RepositoryError> {
-        let listed = self.store.list(&self.path("objects"), None).await?;
-        let stored = |Listed { name, size, modified_us }: Listed| {
-            Some(StoredObject { digest: name.strip_suffix(".zst")?.parse().ok()?, size, modified_us })
-        };
-        Ok(listed.into_iter().filter_map(stored).collect())
+        let files = self.stored_objects().await?.files.into_iter().filter(|(_, listed)| listed.fault.is_none());
+        Ok(files.map(|(digest, listed)| StoredObject { digest, size: listed.size }).collect())
     }
 
     /// The objects that a backup may rely on: all but those that are known to be damaged.
     pub async fn usable_objects(&self) -> Result<BTreeSet<Digest>, RepositoryError> {
         let damaged = self.notes().await?.damaged;
-        let digests = self.objects().await?.into_iter().map(|object| object.digest);
+        let digests = self.objects().await?.into_iter().filter(|object| object.size > 0).map(|object| object.digest);
         Ok(digests.filter(|digest| !damaged.contains(&digest.to_string())).collect())
     }
 
-    /// The objects that a new backup takes without reading them. There are none while the last check has failed to read something,
-    /// because a check ends after a few failures.
-    pub async fn reusable_objects(&self) -> Result<BTreeSet<Digest>, RepositoryError> {
-        let check = self.last_check(&self.notes().await?).await;
-        let has_read_all = check.is_ok_and(|check| check.is_none_or(|check| check.unread.is_empty()));
-        if has_read_all { self.usable_objects().await } else { Ok(BTreeSet::new()) }
+    /// There are none while the last check has failed to read something, because a check ends after a few failures.
+    pub async fn reusable_objects(&self) -> Result<Reusable, RepositoryError> {
+        let notes = self.notes().await?;
+        let mut reusable = Reusable::default();
+        let check = match self.last_check(&notes).await.map(Option::unwrap_or_default) {
+            Ok(check) if check.unread.is_empty() => check,
+            Ok(_) | Err(_) => return Ok(reusable),
+        };
+
+        for (digest, listed) in self.stored_objects().await?.files {
+            let name = digest.to_string();
+            if listed.fault.is_some() || notes.damaged.contains(&name) {
+                continue;
+            }
+            if check.intact.get(&name) == Some(&Fingerprint::of(&listed)) {
+                reusable.unchanged.insert(digest);
+            } else {
+                reusable.unchecked.insert(digest);
+            }
+        }
+        Ok(reusable)
     }
 
     pub async fn remove_object(&self, digest: Digest) -> Result<(), RepositoryError> {

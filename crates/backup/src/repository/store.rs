@@ -8,7 +8,6 @@
 //! therefore runs in a task of its own, which keeps its permit until the system call returns.
 
 use std::fs::File;
-use std::os::fd::AsRawFd;
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,19 +19,22 @@ use object_store::path::Path;
 use object_store::{GetResult, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
-use understudy_types::{Cloud, RepositoryUrl, SystemId, run_blocking};
+use understudy_types::{Cloud, RepositoryUrl, run_blocking};
 
 pub(super) use self::cipher::Cipher;
+pub(crate) use self::directory::find_entry;
 use self::explain::{explain, is_deletion_throttled, is_missing_object};
 pub use self::key_file::PublicKey;
 use self::keys::Keys;
 pub(super) use self::keys::names_of as key_names;
 pub use self::keys::{Encryption, KeyError, decrypt_file};
-pub(super) use self::list::Listed;
+pub(crate) use self::list::Listed;
 use self::pace::{Window, slowest_transfer};
+use self::retry::Cause;
+pub(super) use self::retry::Failure;
+use self::target::Target;
 pub use self::upload::wait_for_uploads;
 use super::error::RepositoryError;
-use crate::private;
 
 mod azure;
 mod cipher;
@@ -45,6 +47,7 @@ mod list;
 mod pace;
 mod retry;
 mod s3;
+mod target;
 mod upload;
 mod variables;
 
@@ -65,36 +68,6 @@ struct Directory {
     /// The same path in `inner`.
     location: Path,
     permits: Arc<Semaphore>,
-}
-
-/// Where to write an object. `object_store` creates missing directories. If a mount is lost at that moment, it would create the
-/// directory of the URL on the disk below, and the archive would go on there. Through an open directory, it cannot.
-struct Target {
-    location: Path,
-    _directory: Option<File>,
-}
-
-impl Target {
-    async fn open(directory: Option<Directory>, location: Path) -> object_store::Result<Self> {
-        let Some(Directory { path, location: root, .. }) = directory else {
-            return Ok(Self { location, _directory: None });
-        };
-        let open = move || {
-            let opened = File::open(&*path)?;
-            let mut target = Path::from(format!("proc/self/fd/{}", opened.as_raw_fd()));
-            let beneath: Vec<_> = location.prefix_match(&root).into_iter().flatten().collect();
-            // The directory of a cluster protects all that is in it. In mode `always`, it lies in that of a node.
-            let cluster = beneath.iter().take(2).rposition(|part| part.as_ref().parse::<SystemId>().is_ok());
-            for (index, part) in beneath.into_iter().enumerate() {
-                target = target.join(part);
-                if Some(index) <= cluster {
-                    private::create_dir(&FilePath::new("/").join(target.as_ref()))?;
-                }
-            }
-            std::io::Result::Ok(Self { location: target, _directory: Some(opened) })
-        };
-        tokio::task::spawn_blocking(open).await?.map_err(generic)
-    }
 }
 
 #[derive(Debug, Clone)]
@@ -227,6 +200,17 @@ impl Store {
         bytes: u64,
         request: impl Future<Output = object_store::Result<T>> + Send + 'static,
     ) -> Result<T, RepositoryError> {
+        Ok(self.attempt(action, path, bytes, request).await?)
+    }
+
+    /// Like [`Store::run`], for [`Store::repeat`].
+    async fn attempt<T: Send + 'static>(
+        &self,
+        action: &'static str,
+        path: &str,
+        bytes: u64,
+        request: impl Future<Output = object_store::Result<T>> + Send + 'static,
+    ) -> Result<T, Failure> {
         let Some(Directory { path: root, permits, .. }) = self.directory.clone() else {
             return self.limited(action, path, bytes, request).await;
         };
@@ -249,8 +233,11 @@ impl Store {
         path: &str,
         bytes: u64,
         request: impl Future<Output = object_store::Result<T>>,
-    ) -> Result<T, RepositoryError> {
-        let failed = |reason: String| RepositoryError::Store { action, object: self.url_of(path), reason };
+    ) -> Result<T, Failure> {
+        let failed = |cause, reason| Failure {
+            error: RepositoryError::Store { action, object: self.url_of(path), reason },
+            cause,
+        };
         let late = async {
             let transfer = slowest_transfer(bytes).await;
             tokio::time::sleep(self.timeout).await;
@@ -266,13 +253,16 @@ impl Store {
                 self.answers.fetch_add(1, Ordering::Relaxed);
                 Ok(done)
             }
-            Ok(Err(error)) if is_missing_object(&error) => Err(RepositoryError::Missing { object: self.url_of(path) }),
-            Ok(Err(error)) => Err(failed(explain(&error, Cloud::of_url(&self.url)))),
-            Err(limit) => Err(failed(format!("no answer within {limit:?}"))),
+            Ok(Err(error)) if is_missing_object(&error) => {
+                Err(RepositoryError::Missing { object: self.url_of(path) }.into())
+            }
+            Ok(Err(error)) => Err(failed(Cause::of(&error), explain(&error, Cloud::of_url(&self.url)))),
+            Err(limit) => Err(failed(Cause::Silence, format!("no answer within {limit:?}"))),
         }
     }
 
-    /// Returns false if the object exists already; it is durable then, too, but its content may be different.
+    /// Returns false if the object exists already; it is durable then, too, but its content may be different. It may also come
+    /// from an earlier attempt of this call, whose answer was lost.
     pub async fn create(&self, path: &str, bytes: Bytes) -> Result<bool, RepositoryError> {
         self.create_raw(path, self.encrypt(bytes).await?).await
     }
@@ -289,13 +279,23 @@ impl Store {
     }
 
     pub async fn replace_raw(&self, path: &str, bytes: Bytes) -> Result<(), RepositoryError> {
+        self.repeat(path, || self.put(path, bytes.clone(), PutMode::Overwrite)).await.map(drop)
+    }
+
+    /// Returns false if `mode` forbids replacing the object, and the store reports a conflict.
+    async fn put(&self, path: &str, bytes: Bytes, mode: PutMode) -> Result<bool, Failure> {
         let (inner, location, directory) = (Arc::clone(&self.inner), self.path(path), self.directory.clone());
         let size = bytes.len() as u64;
-        let replace = async move {
+        let is_conditional = mode == PutMode::Create;
+        let put = async move {
             let target = Target::open(directory, location).await?;
-            inner.put(&target.location, bytes.into()).await.map(drop)
+            match target.write(inner.put_opts(&target.location, bytes.into(), PutOptions::from(mode))).await {
+                Ok(_) => Ok(true),
+                Err(object_store::Error::AlreadyExists { .. }) if is_conditional => Ok(false),
+                Err(error) => Err(error),
+            }
         };
-        self.run("write", path, size, replace).await
+        self.attempt("write", path, size, put).await
     }
 
     pub async fn create_raw(&self, path: &str, bytes: Bytes) -> Result<bool, RepositoryError> {
@@ -324,17 +324,7 @@ impl Store {
     async fn create_unprobed(&self, path: &str, bytes: Bytes) -> Result<bool, RepositoryError> {
         let mut pauses = retry::BACKOFF.within(self.timeout);
         loop {
-            let (inner, location, directory) = (Arc::clone(&self.inner), self.path(path), self.directory.clone());
-            let payload = bytes.clone().into();
-            let create = async move {
-                let target = Target::open(directory, location).await?;
-                match inner.put_opts(&target.location, payload, PutOptions::from(PutMode::Create)).await {
-                    Ok(_) => Ok(true),
-                    Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-                    Err(error) => Err(error),
-                }
-            };
-            if self.run("write", path, bytes.len() as u64, create).await? {
+            if self.repeat(path, || self.put(path, bytes.clone(), PutMode::Create)).await? {
                 return Ok(true);
             }
             // `object_store` reports status 409 like an existing object, but the conflicting write may still fail.
@@ -375,15 +365,18 @@ impl Store {
     }
 
     async fn read_raw(&self, path: &str) -> Result<Option<Bytes>, RepositoryError> {
-        let Some(found) = self.get_raw(path).await? else { return Ok(None) };
-        self.run("read", path, found.meta.size, found.bytes()).await.map(Some)
+        let read = || async {
+            let Some(found) = self.get_raw(path).await? else { return Ok(None) };
+            self.run("read", path, found.meta.size, found.bytes()).await.map(Some).map_err(Failure::of_body)
+        };
+        self.repeat(path, read).await
     }
 
     /// Starts to read an object. Returns `None` if it does not exist.
-    pub async fn get_raw(&self, path: &str) -> Result<Option<GetResult>, RepositoryError> {
+    pub async fn get_raw(&self, path: &str) -> Result<Option<GetResult>, Failure> {
         let (inner, location) = (Arc::clone(&self.inner), self.path(path));
-        let get = async move { inner.get(&location).await };
-        unless_missing(self.run("read", path, 0, get).await)
+        let get = self.with_proven_absence(path, async move { inner.get(&location).await });
+        unless_missing(self.attempt("read", path, 0, get).await)
     }
 
     pub async fn exists(&self, path: &str) -> Result<bool, RepositoryError> {
@@ -392,8 +385,8 @@ impl Store {
 
     pub async fn head(&self, path: &str) -> Result<Option<ObjectMeta>, RepositoryError> {
         let (inner, location) = (Arc::clone(&self.inner), self.path(path));
-        let head = async move { inner.head(&location).await };
-        unless_missing(self.run("find", path, 0, head).await)
+        let head = self.with_proven_absence(path, async move { inner.head(&location).await });
+        Ok(unless_missing(self.attempt("find", path, 0, head).await)?)
     }
 
     /// Has no effect if the object does not exist.
@@ -414,7 +407,8 @@ impl Store {
             }
             inner.delete(&location).await
         };
-        unless_missing(self.run("remove", path, 0, remove).await).map(|_| ())
+        unless_missing(self.attempt("remove", path, 0, remove).await)?;
+        Ok(())
     }
 }
 
@@ -429,10 +423,10 @@ async fn check_directory(path: &FilePath) -> object_store::Result<()> {
     }
 }
 
-fn unless_missing<T>(outcome: Result<T, RepositoryError>) -> Result<Option<T>, RepositoryError> {
+fn unless_missing<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Failure> {
     match outcome {
         Ok(found) => Ok(Some(found)),
-        Err(RepositoryError::Missing { .. }) => Ok(None),
+        Err(Failure { error: RepositoryError::Missing { .. }, .. }) => Ok(None),
         Err(error) => Err(error),
     }
 }

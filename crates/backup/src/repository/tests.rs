@@ -170,7 +170,7 @@ async fn files_are_stored_by_content(repository: &Repository, dir: &Path) {
     stored.sort();
     let listed = repository.objects().await.expect("listed");
     assert_eq!(listed.iter().map(|object| object.digest).collect::<Vec<_>>(), stored);
-    assert!(listed.iter().all(|object| object.size > 0 && object.modified_us > 1_700_000_000_000_000));
+    assert!(listed.iter().all(|object| object.size > 0));
     repository.remove_object(stored[0]).await.expect("removed");
     let gone = repository.get_object(stored[0], &dir.join("gone")).await.expect_err("removed");
     assert!(gone.to_string().ends_with("does not exist") && !dir.join("gone").exists(), "{gone}");

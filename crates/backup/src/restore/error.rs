@@ -6,26 +6,14 @@ use std::path::{Path, PathBuf};
 use understudy_engine::{BeginTimelineError, EngineFailure, OpenError, ReadError, ReceiveError, StopError};
 use understudy_store::StoreError;
 use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
-use understudy_types::{Lsn, NodeName, RestorePointName, SystemId, TimelineId, command_for};
-use understudy_wal::{TooNew, WalError};
+use understudy_types::{Lsn, NodeName, RestorePointName, SystemId, TimelineId};
+use understudy_wal::WalError;
 
-use super::target::{Target, time_text};
+use super::target::Target;
 use crate::new_cluster::NewClusterError;
-use crate::repository::{BackupManifest, Conflict, RepositoryError};
-
-/// The end of what can be restored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reachable {
-    pub lsn: Lsn,
-    /// The time of the last record before, as Unix time in microseconds.
-    pub time_us: i64,
-}
-
-impl Reachable {
-    pub(crate) fn of(backup: &BackupManifest) -> Self {
-        Self { lsn: backup.at.lsn, time_us: backup.last_commit_us }
-    }
-}
+use crate::reading::ArchiveError;
+pub use crate::reading::Reachable;
+use crate::repository::{Conflict, RepositoryError};
 
 /// Why the archive ends before a target, and what helps.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -43,12 +31,6 @@ pub enum Late {
 const SWITCH_ADVICE: &str = "if the cluster still runs and its WAL comes here, use \"wal switch\" there, and try again in \
                              a few seconds";
 
-impl std::fmt::Display for Reachable {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} ({})", self.lsn, time_text(self.time_us))
-    }
-}
-
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error("a copy cannot replace its cluster; leave out --replace, or restore again")]
@@ -57,20 +39,16 @@ pub enum RestoreError {
     Refused(String),
     #[error(transparent)]
     Repository(#[from] RepositoryError),
-    #[error("{url} contains no backup of cluster {system_id}; {}", other_clusters(*.system_id, .others))]
-    NoBackup {
-        url: String,
-        system_id: SystemId,
-        /// The other clusters in the repository.
-        others: Vec<SystemId>,
-    },
-    #[error("there is no backup {id}; the last ones are {}", .known.join(", "))]
-    UnknownBackup { id: String, known: Vec<String> },
+    /// Never [`ArchiveError::Repository`], which becomes [`RestoreError::Repository`].
+    #[error(transparent)]
+    Archive(ArchiveError),
     #[error(
         "cannot continue with backup {id}, because it has expired or is damaged; run the same command with a new, empty \
          directory to begin with another backup; {KEEP_OLD_DIRECTORY}"
     )]
     BackupGone { id: String },
+    #[error("cannot restore {target}: no readable backup is old enough, and {why}")]
+    NoUsableBackup { target: Target, why: String },
     /// Every backup contains commits that are not wanted.
     #[error("cannot restore {target}: the oldest usable backup, {oldest}, already contains everything up to {from}")]
     TooEarly { target: Target, oldest: String, from: Reachable },
@@ -108,12 +86,6 @@ pub enum RestoreError {
          --to-lsn {}, up to {end}, into an empty directory", .end.lsn
     )]
     Hole { target: Target, segment: String, end: Reachable },
-    #[error(
-        "WAL segment {segment} is damaged at {lsn}: {reason}; in an empty directory, a restore is possible with --to-lsn {lsn}"
-    )]
-    DamagedSegment { segment: String, lsn: Lsn, reason: String },
-    #[error(transparent)]
-    TooNew(TooNew),
     #[error("{why}. To restore the history of this archive anyway, add --timeline {timeline}")]
     TwoHistories { why: Box<RepositoryError>, timeline: TimelineId },
     #[error(
@@ -126,12 +98,8 @@ pub enum RestoreError {
          snapshot or cloned; start with a new, empty directory; {KEEP_OLD_DIRECTORY}"
     )]
     OtherHistory { url: String, conflict: Conflict },
-    #[error("the archive has no timeline {asked}; the latest one is {latest}")]
-    UnknownTimeline { asked: TimelineId, latest: TimelineId },
     #[error("the archive cannot be followed further: {why}")]
     Unfollowable { why: String },
-    #[error("the timeline history of {url} is invalid: {reason}")]
-    History { url: String, reason: String },
     #[error(
         "cannot restore {target}: the data in this directory already contains everything up to {end}; choose an empty \
          directory"
@@ -141,25 +109,16 @@ pub enum RestoreError {
         "the cluster archives on every node (archive_mode=always); choose one with --archive-of, for example {example}"
     )]
     ArchiveOfNode { example: NodeName },
-    #[error("{url} has no WAL that a node named {node} has archived; check --archive-of")]
-    NoArchiveOf { node: NodeName, url: String },
     #[error(
         "{url} has no archived WAL of cluster {system_id}; check the URL, and that the cluster has this archive_url and \
          archive_mode=on"
     )]
     NoArchive { url: String, system_id: SystemId },
     #[error(
-        "WAL segment {segment} is missing in the archive, but later ones exist; to follow the cluster again, start with an \
-         empty directory after the next backup; {KEEP_OLD_DIRECTORY}"
-    )]
-    Gap { segment: String },
-    #[error(
         "a failover to timeline {timeline} at {switch} took back commits that are replayed here, up to {end}; to follow the \
          cluster again, start with a new, empty directory; {KEEP_OLD_DIRECTORY}"
     )]
     Diverged { timeline: TimelineId, switch: Lsn, end: Lsn },
-    #[error("the restore command failed for {name}: {reason}")]
-    Command { name: String, reason: String },
     #[error("{} contains data of cluster {found}, not of {}; choose another directory", path.display(), ids(.wanted))]
     OtherCluster { path: PathBuf, found: SystemId, wanted: Vec<SystemId> },
     #[error(
@@ -215,29 +174,22 @@ pub enum RestoreError {
     NewCluster(#[from] NewClusterError),
 }
 
+impl From<ArchiveError> for RestoreError {
+    fn from(error: ArchiveError) -> Self {
+        if let ArchiveError::Repository(error) = error { Self::Repository(error) } else { Self::Archive(error) }
+    }
+}
+
 impl RestoreError {
     /// What is wrong with archived WAL, for others than a restore or a standby.
     pub fn without_advice(&self) -> String {
-        if let Self::Gap { segment } = self {
-            format!("WAL segment {segment} is missing, but later ones exist")
-        } else if let Self::DamagedSegment { segment, reason, .. } = self {
-            format!("WAL segment {segment} is damaged: {reason}")
-        } else {
-            with_causes(self)
-        }
+        if let Self::Archive(error) = self { error.without_advice() } else { with_causes(self) }
     }
 
     /// For `map_err`: adds the operation and the path to an IO error.
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io { action, path, source }
-    }
-}
-
-fn other_clusters(cluster: SystemId, others: &[SystemId]) -> String {
-    match others {
-        [] => format!("create one with: {}", command_for(cluster, "backup create")),
-        _ => format!("choose another cluster with --system-id: {}", ids(others)),
     }
 }
 

@@ -21,7 +21,10 @@ use super::error::RestoreError;
 use super::journal::{Journal, begin};
 use super::plan::{Plan, plan};
 use super::{Phase, Progress, Request};
+use crate::reading::needed_files;
+use crate::reading::part::Part;
 use crate::repository::RepositoryError;
+use crate::repository::checks::Notes;
 use crate::seed::manifest::{FileEntry, is_plain};
 
 /// Files that are fetched at the same time.
@@ -29,7 +32,7 @@ const FETCHES_MAX: usize = 8;
 /// Disk space that stays free for the WAL and for the first writes of the store.
 const RESERVE_BYTES: u64 = 256 << 20;
 
-/// Like [`fetch`]. If a file is damaged or missing, changes the plan and the journal to an earlier backup.
+/// Like [`fetch`]. If a file is damaged, missing or unreadable, changes the plan and the journal to an earlier backup.
 pub(crate) async fn fetch_any(
     plan: &mut Plan,
     journal: &mut Journal,
@@ -45,6 +48,9 @@ pub(crate) async fn fetch_any(
             )) => {
                 skipped.replace(plan, request, damage).await?;
             }
+            Err(RestoreError::Repository(error)) if plan.repository.is_fault_of_entry(&error) => {
+                skipped.replace(plan, request, error).await?;
+            }
             fetched => return fetched,
         }
         // Files of different backups may have the same name.
@@ -58,15 +64,18 @@ pub(crate) async fn fetch_any(
 
 /// Changes the plan to an earlier backup as long as files of its backup are missing in the repository, or known to be damaged.
 pub(crate) async fn find_whole(plan: &mut Plan, request: &Request) -> Result<(), RestoreError> {
-    let stored = plan.repository.usable_objects().await?;
+    let repository = Arc::new(plan.repository.clone());
+    // The plan warns of notes that cannot be listed.
+    let notes = match repository.notes().await {
+        Err(error) if repository.is_fault_of_entry(&error) => Notes::default(),
+        listed => listed?,
+    };
+    let objects = repository.stored_objects().await?;
+
     let mut skipped = Skipped::default();
     loop {
-        let Some(file) = plan.backup.contents().find(|file| !stored.contains(&file.digest)) else { return Ok(()) };
-        let object = format!("the object {} in {}", file.digest, plan.repository.url());
-        let damage = match plan.repository.has_object(file.digest).await? {
-            true => RepositoryError::Damaged { object, reason: "a check has found so".to_owned() },
-            false => RepositoryError::Missing { object },
-        };
+        let files = needed_files(&repository, std::slice::from_ref(&plan.backup), &objects, &notes);
+        let Some(damage) = files.iter().find_map(Part::error) else { return Ok(()) };
         skipped.replace(plan, request, damage).await?;
     }
 }
@@ -93,6 +102,8 @@ impl Skipped {
             Err(error @ RestoreError::Repository(RepositoryError::Store { .. } | RepositoryError::Key(_))) => {
                 return Err(error);
             }
+            // The next attempt may succeed.
+            Ok(_) | Err(_) if matches!(damage, RepositoryError::Store { .. }) => return Err(damage.into()),
             Ok(_) | Err(_) => return Err(RestoreError::DamagedBackup { id, damage }),
         };
         self.warnings

@@ -9,12 +9,13 @@ use super::target::Target;
 use super::{FollowedTimeline, Request};
 use crate::new_cluster::NewCluster;
 use crate::own_history::contradicts;
-use crate::repository::{BackupManifest, Conflict, RepositoryError, latest_of};
+use crate::reading::Index;
+use crate::repository::{Conflict, RepositoryError, latest_of};
 
 /// `paused` is the data from which the restore continues instead of a backup.
 pub(super) async fn check(
     plan: &Plan,
-    backups: &[BackupManifest],
+    index: &Index,
     request: &Request,
     paused: Option<&NewCluster>,
 ) -> Result<(), RestoreError> {
@@ -26,15 +27,15 @@ pub(super) async fn check(
     if matches!(request.target, Target::Backup(_)) {
         return Ok(());
     }
-    let archived = plan.archive.repository.whole_history().await?;
-    let conflict = Conflict::between(&archived, &plan.history).or(Conflict::between(&archived, &plan.backup.history));
+    let archived = index.wal().stored_history();
+    let conflict = Conflict::between(archived, &plan.history).or(Conflict::between(archived, &plan.backup.history));
     if conflict.is_some() || (paused.is_none() && is_contradicted(plan).await?) {
         return Err(RestoreError::ForeignBackup { url: url(), id: plan.backup.id.clone() });
     }
     if matches!(request.timeline, FollowedTimeline::Numbered(_)) {
         return Ok(());
     }
-    match plan.repository.check_one_history(&plan.history, backups).await {
+    match plan.repository.check_one_history(&plan.history, &index.backups).await {
         Err(why @ (RepositoryError::Disputed { .. } | RepositoryError::Mixed { .. })) => {
             Err(RestoreError::TwoHistories { why: Box::new(why), timeline: latest_of(&plan.history) })
         }
@@ -55,6 +56,7 @@ async fn is_contradicted(plan: &Plan) -> Result<bool, RepositoryError> {
         Ok(Some(segment)) => Ok(contradicts(backup, segment, &archive.history).await),
         // The replay reports damage.
         Ok(None) | Err(RepositoryError::Damaged { .. }) => Ok(false),
+        Err(RepositoryError::Store { .. }) if plan.limit.lsn <= backup.at.lsn => Ok(false),
         Err(error) => Err(error),
     }
 }

@@ -1,7 +1,6 @@
 //! Decides what a restore needs, without writing anything: the timelines, the backup, and the archived WAL after it.
 
 use understudy_rules::access::Access;
-use understudy_rules::settings::ArchiveMode;
 use understudy_rules::state::HistoryEntry;
 use understudy_types::{Lsn, TimelineHistory};
 
@@ -11,7 +10,7 @@ use super::target::{Limit, Target};
 use super::{FollowedTimeline, Request, users};
 use crate::new_cluster::NewCluster;
 use crate::reading::archive::Archive;
-use crate::reading::catalog::Catalog;
+use crate::reading::{ArchiveError, Index};
 use crate::repository::{BackupManifest, Repository};
 
 pub(crate) struct Plan {
@@ -29,25 +28,31 @@ pub(crate) struct Plan {
 
 impl Plan {
     async fn new(
-        catalog: &Catalog<'_>,
+        index: &Index,
         request: &Request,
         backup: &BackupManifest,
         history: Vec<HistoryEntry>,
         limit: Limit,
     ) -> Result<Self, RestoreError> {
-        let unreadable = catalog.unreadable.iter().map(|error| format!("a backup cannot be used: {error}"));
-        let unusable = catalog.unusable_wal.iter().map(|why| format!("the end of the archive cannot be used: {why}"));
+        let unreadable = index.unreadable.iter().map(|error| format!("a backup cannot be used: {error}"));
+        let unusable =
+            index.wal().unusable_wal.iter().map(|why| format!("the end of the archive cannot be used: {why}"));
         let elsewhere =
-            catalog.archived_elsewhere().filter(|_| limit == Limit::NONE && request.restore_command.is_none());
+            index.archived_elsewhere().filter(|_| limit == Limit::NONE && request.restore_command.is_none());
         let elsewhere = elsewhere.map(|place| format!("later commits may exist, because the cluster archived {place}"));
-        let may_have_unfinished = catalog.repository.is_encrypted()
+        let may_have_unfinished = index.repository.is_encrypted()
             && request.unfinished_dir.is_none()
             && limit == Limit::NONE
-            && !backup.is_archived_in(catalog.repository);
+            && !backup.is_archived_in(&index.repository);
         let unfinished = may_have_unfinished
             .then(|| "if \"wal receive\" writes here, its last commits need --unfinished-dir".to_owned());
-        let warnings = unreadable.chain(unusable).chain(elsewhere).chain(unfinished).collect();
-        let (repository, archive) = (catalog.repository.clone(), catalog.archive(&history)?);
+        let lost = index.wal().lost_history().map(|error| format!("a later timeline cannot be followed: {error}"));
+        let notes =
+            index.unreadable_notes.as_ref().map(|error| format!("a doubt about the backup would be missed: {error}"));
+        let warnings = unreadable.chain(unusable).chain(lost).chain(notes).chain(elsewhere).chain(unfinished).collect();
+
+        let repository = Repository::clone(&index.repository);
+        let archive = Archive { needed_until: limit.lsn, ..index.wal().along(&history)? };
         let access = users::newest(&repository).await?;
         Ok(Self { repository, backup: backup.clone(), archive, history, limit, access, warnings })
     }
@@ -60,44 +65,42 @@ pub(crate) async fn plan(
     paused: Option<&NewCluster>,
     skipped: &[String],
 ) -> Result<Plan, RestoreError> {
-    let catalog = Catalog::read(repository, request.archive_of.as_ref(), skipped).await?;
+    let index = Index::for_restore(repository, request.archive_of.as_ref(), skipped).await?;
     let (target, mut warnings) = (&request.target, Vec::new());
-    let newest = catalog.backups.last().unwrap_or(catalog.oldest());
-    let needs_node = newest.settings.archive_mode == ArchiveMode::Always
-        && request.archive_of.is_none()
-        && !matches!(target, Target::Backup(_));
-    // The nodes may also archive elsewhere, for example with an `archive_command`.
-    if needs_node && repository.clone().below(newest.node.as_str()).check_archive().await.is_ok() {
-        return Err(RestoreError::ArchiveOfNode { example: newest.node.clone() });
+    if request.archive_of.is_none()
+        && !matches!(target, Target::Backup(_))
+        && let Some(example) = index.archiving_node(index.newest()).await?
+    {
+        return Err(RestoreError::ArchiveOfNode { example });
     }
     let mut history = match (target, request.timeline) {
-        (Target::Backup(id), _) => catalog.backup(id)?.history.clone(),
+        (Target::Backup(id), _) => index.backup(id)?.history.clone(),
         (_, FollowedTimeline::Numbered(timeline) | FollowedTimeline::OfTarget(timeline)) => {
-            catalog.history_up_to(timeline)?
+            index.wal().history_up_to(timeline)?
         }
-        (_, FollowedTimeline::Latest | FollowedTimeline::Current) => catalog.history.clone(),
+        (_, FollowedTimeline::Latest | FollowedTimeline::Current) => index.wal().history.clone(),
     };
-    let mut limit = catalog.limit(request, &history, &mut warnings).await?;
+    let mut limit = index.limit(request, &history, &mut warnings).await?;
     let backup = match target {
-        Target::Backup(id) => catalog.backup(id)?,
+        Target::Backup(id) => index.backup(id)?,
         Target::End | Target::Time(_) | Target::Lsn(_) | Target::Name(_) | Target::RequestId(_) => {
-            catalog.best_before(limit, target, &history, &mut warnings).await?
+            index.best_before(limit, target, &history, &mut warnings).await?
         }
     };
     if request.timeline == FollowedTimeline::Current && backup.history.len() < history.len() {
         history.clone_from(&backup.history);
         if let Target::Time(_) = target {
             // The same position belongs to another moment on an abandoned timeline.
-            limit = catalog.limit(request, &history, &mut warnings).await?;
+            limit = index.limit(request, &history, &mut warnings).await?;
         }
     }
-    let mut plan = Plan::new(&catalog, request, backup, history, limit).await?;
+    let mut plan = Plan::new(&index, request, backup, history, limit).await?;
     plan.warnings.extend(warnings);
     if let Some(data) = paused {
         plan.backup = continued(data, backup, &plan.archive.history, limit, target)?;
     }
-    super::one_history::check(&plan, &catalog.backups, request, paused).await?;
-    check_reachable(&catalog, &plan, request).await?;
+    super::one_history::check(&plan, &index, request, paused).await?;
+    check_reachable(&index, &plan, request).await?;
     Ok(plan)
 }
 
@@ -119,9 +122,9 @@ fn continued(
 
 /// The plan of a standby, which begins with the newest backup and follows the latest timeline.
 pub(crate) async fn plan_standby(repository: &Repository, request: &Request) -> Result<Plan, RestoreError> {
-    let catalog = Catalog::read(repository, None, &[]).await?;
-    let backup = catalog.best_before(Limit::NONE, &request.target, &catalog.history, &mut Vec::new()).await?;
-    Plan::new(&catalog, request, backup, catalog.history.clone(), Limit::NONE).await
+    let index = Index::for_restore(repository, None, &[]).await?;
+    let backup = index.best_before(Limit::NONE, &request.target, &index.wal().history, &mut Vec::new()).await?;
+    Plan::new(&index, request, backup, index.wal().history.clone(), Limit::NONE).await
 }
 
 /// The plan of a restore that was interrupted. `request` is the one of the journal, perhaps with a restore command.
@@ -130,23 +133,25 @@ pub(crate) async fn resume(
     request: &Request,
     journal: &Journal,
 ) -> Result<Plan, RestoreError> {
-    let catalog = Catalog::read(repository, request.archive_of.as_ref(), &[]).await?;
-    let backup =
-        catalog.backup(&journal.backup).map_err(|_| RestoreError::BackupGone { id: journal.backup.clone() })?;
-    Plan::new(&catalog, request, backup, catalog.history_up_to(journal.timeline)?, journal.limit).await
+    let index = Index::for_restore(repository, request.archive_of.as_ref(), &[]).await?;
+    let backup = match index.backup(&journal.backup) {
+        Err(ArchiveError::UnknownBackup { id, .. }) => return Err(RestoreError::BackupGone { id }),
+        found => found?,
+    };
+    Plan::new(&index, request, backup, index.wal().history_up_to(journal.timeline)?, journal.limit).await
 }
 
 /// Checks that the archive has everything up to the limit, as far as this is known before the replay.
-async fn check_reachable(catalog: &Catalog<'_>, plan: &Plan, request: &Request) -> Result<(), RestoreError> {
+async fn check_reachable(index: &Index, plan: &Plan, request: &Request) -> Result<(), RestoreError> {
     let Plan { archive, backup, limit, .. } = plan;
     let mut stretch = archive.locate(backup.at.lsn).await?;
     let leaves_out_wal =
-        *limit == Limit::NONE && request.timeline == FollowedTimeline::Latest && catalog.unusable_wal.is_some();
+        *limit == Limit::NONE && request.timeline == FollowedTimeline::Latest && index.wal().unusable_wal.is_some();
     if stretch.reaches(limit.lsn) && !leaves_out_wal {
         return Ok(());
     }
     let missing = stretch.missing.clone();
     stretch.segments.drain(..stretch.segments.len().saturating_sub(1));
     let end = archive.last_record(backup, stretch, Lsn::MAX).await?;
-    Err(catalog.unreachable(archive, &request.target, missing, end))
+    Err(index.unreachable(archive, &request.target, missing, end))
 }

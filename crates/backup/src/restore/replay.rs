@@ -10,6 +10,7 @@ use understudy_types::{Lsn, TimelineHistory, TimelineId, run_blocking};
 
 use super::error::RestoreError;
 use super::target::Limit;
+use crate::reading::ArchiveError;
 use crate::reading::archive::{Archive, Chunk, Stretch};
 use crate::repository::Repository;
 
@@ -32,7 +33,7 @@ struct Selected {
     is_complete: bool,
 }
 
-fn select(chunk: &Chunk, limit: Limit) -> Result<Selected, RestoreError> {
+fn select(chunk: &Chunk, limit: Limit) -> Result<Selected, ArchiveError> {
     let (mut pieces, mut start, mut at) = (Vec::new(), chunk.start, chunk.start);
     let offset = |lsn: Lsn| usize::try_from(lsn.saturating_since(chunk.start)).expect("within a segment");
     let mut timeline = TimelineId::NONE;
@@ -161,7 +162,7 @@ pub(crate) fn continuation(
         return Err(RestoreError::Diverged { timeline, switch, end: end.lsn });
     }
     let segment_size = engine.wal().segment_size();
-    Ok(Archive { repository, segment_size, history: Arc::clone(&history), all: history, received: None })
+    Ok(Archive::along(repository, segment_size, history))
 }
 
 /// Replays everything that `repository` has after the WAL of `engine`, along `history`. Ends early after `stop`.
@@ -175,5 +176,5 @@ pub async fn catch_up(
     let Some(stretch) = stop.run_until_cancelled(archive.locate(end.lsn)).await.transpose()? else { return Ok(()) };
     let missing = stretch.missing.clone();
     replay(engine, &archive, stretch, Limit::NONE, stop, |_| {}).await?;
-    missing.map_or(Ok(()), |segment| Err(RestoreError::Gap { segment }))
+    missing.map_or(Ok(()), |segment| Err(ArchiveError::Gap { segment }.into()))
 }

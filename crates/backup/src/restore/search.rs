@@ -8,11 +8,11 @@ use understudy_rules::state::HistoryEntry;
 use understudy_types::Lsn;
 use understudy_wal::Record;
 
-use super::error::{Reachable, RestoreError};
+use super::error::{Late, Reachable, RestoreError};
 use super::target::{Limit, Target, Wanted};
 use super::{FollowedTimeline, Request};
+use crate::reading::Index;
 use crate::reading::archive::Archive;
-use crate::reading::catalog::Catalog;
 use crate::reading::moment::{Found, MomentSearch, Stamp};
 use crate::reading::scan::Scanned;
 use crate::repository::BackupManifest;
@@ -20,9 +20,9 @@ use crate::repository::BackupManifest;
 /// In the error about an unknown one.
 const RESTORE_POINTS_SHOWN: usize = 5;
 
-impl Catalog<'_> {
+impl Index {
     /// How much WAL along `history` is restored. Adds to `warnings` what may have hidden a better answer.
-    pub async fn limit(
+    pub(crate) async fn limit(
         &self,
         request: &Request,
         history: &[HistoryEntry],
@@ -44,7 +44,7 @@ impl Catalog<'_> {
     }
 
     /// Like [`Self::newest_before`], but prefers an earlier backup to one that is in doubt, if the WAL between them is whole.
-    pub async fn best_before(
+    pub(crate) async fn best_before(
         &self,
         limit: Limit,
         target: &Target,
@@ -55,9 +55,10 @@ impl Catalog<'_> {
         let Some(doubt) = newest.doubt() else { return Ok(newest) };
         let Some(trusted) = self.substitute_for(newest, history)? else { return Ok(newest) };
 
-        let archive = self.archive(history)?;
-        let mut between = archive.locate(trusted.at.lsn).await?.until(newest.at.lsn, archive.segment_size);
-        if !between.reaches(newest.at.lsn) || archive.end_at_known_damage(&mut between).await?.is_some() {
+        let archive = self.wal().along(history)?;
+        let damaged = self.damage_in(&archive.repository).await?;
+        let between = archive.locate(trusted.at.lsn).await?.until(newest.at.lsn, archive.segment_size);
+        if !between.reaches(newest.at.lsn) || between.segments.iter().any(|segment| damaged.contains(&segment.name)) {
             return Ok(newest);
         }
         warnings.push(format!("{doubt}; the earlier backup {} and its WAL take its place", trusted.id));
@@ -88,18 +89,23 @@ impl Catalog<'_> {
     }
 
     fn too_early(&self, target: &Target, usable: &[&BackupManifest]) -> RestoreError {
+        // The backup that is needed may be the one that cannot be read.
+        if let Some(error) = self.unreadable.first() {
+            return RestoreError::NoUsableBackup { target: target.clone(), why: error.to_string() };
+        }
+
         // Without a usable backup on these timelines, the oldest one of the others explains why.
         let oldest = usable.first().copied().unwrap_or(self.oldest());
         RestoreError::TooEarly { target: target.clone(), oldest: oldest.id.clone(), from: Reachable::of(oldest) }
     }
 
     /// The parts of the WAL that a restore may read, and along which timelines.
-    pub async fn needed_wal(&self, request: &Request) -> Result<(Vec<Range<Lsn>>, Archive), RestoreError> {
+    pub(crate) async fn needed_wal(&self, request: &Request) -> Result<(Vec<Range<Lsn>>, Archive), RestoreError> {
         let mut history = match request.timeline {
             FollowedTimeline::Numbered(timeline) | FollowedTimeline::OfTarget(timeline) => {
-                self.history_up_to(timeline)?
+                self.wal().history_up_to(timeline)?
             }
-            FollowedTimeline::Latest | FollowedTimeline::Current => self.history.clone(),
+            FollowedTimeline::Latest | FollowedTimeline::Current => self.wal().history.clone(),
         };
         let backups = self.backups_on(&history)?;
         let parts = match &request.target {
@@ -120,17 +126,17 @@ impl Catalog<'_> {
                 from_substitute.into_iter().chain(std::iter::once(backup.at.lsn..limit.lsn)).collect()
             }
         };
-        Ok((parts, self.archive(&history)?))
+        Ok((parts, self.wal().along(&history)?))
     }
 
     /// The end of the last record before a moment.
     async fn find_moment(
         &self,
-        mut search: MomentSearch,
+        mut search: MomentSearch<RestoreError>,
         target: &Target,
         history: &[HistoryEntry],
     ) -> Result<Lsn, RestoreError> {
-        let (backups, archive) = (self.backups_on(history)?, self.archive(history)?);
+        let (backups, archive) = (self.backups_on(history)?, self.wal().along(history)?);
         let mut reached = None;
         for index in search.parts(&times_of(&backups)) {
             let (Range { start, end: until }, backup) = (part(&backups, index), Reachable::of(backups[index]));
@@ -145,7 +151,7 @@ impl Catalog<'_> {
                 && let Some(Scanned { found, last, damage }) = segments.next().await.transpose()?
             {
                 found.into_iter().for_each(|stamp| search.add(stamp));
-                (end, problem) = (last.unwrap_or(end), damage);
+                (end, problem) = (last.unwrap_or(end), damage.map(RestoreError::from));
             }
             if end.lsn < until {
                 search.interrupt(problem.unwrap_or_else(|| self.unreachable(&archive, target, missing, end)));
@@ -168,7 +174,7 @@ impl Catalog<'_> {
         history: &[HistoryEntry],
         warnings: &mut Vec<String>,
     ) -> Result<Lsn, RestoreError> {
-        let (backups, archive) = (self.backups_on(history)?, self.archive(history)?);
+        let (backups, archive) = (self.backups_on(history)?, self.wal().along(history)?);
         let (mut known, mut unsearched) = (Vec::new(), None);
         for index in (0..backups.len()).rev() {
             let Range { start, end: until } = part(&backups, index);
@@ -193,7 +199,7 @@ impl Catalog<'_> {
                         Err(other) => others.push(other),
                     }
                 }
-                (end, problem) = (last.unwrap_or(end), damage);
+                (end, problem) = (last.unwrap_or(end), damage.map(RestoreError::from));
             }
             let hole = missing.map(|segment| RestoreError::Hole { target: target.clone(), segment, end });
             unsearched = unsearched.or(problem.or(hole).map(|why| (end, why)));
@@ -209,9 +215,45 @@ impl Catalog<'_> {
         let not_found = || RestoreError::NotFound { target: target.clone(), oldest: self.oldest().id.clone(), known };
         Err(unsearched.map_or_else(not_found, |(_, why)| why))
     }
+
+    /// Why `target` cannot be restored if the WAL in `archive` ends at `end`. `missing` is the next segment, if later ones
+    /// exist.
+    pub(crate) fn unreachable(
+        &self,
+        archive: &Archive,
+        target: &Target,
+        missing: Option<String>,
+        end: Reachable,
+    ) -> RestoreError {
+        let (target, timeline) = (target.clone(), archive.history.latest());
+        let unusable = self.wal().unusable_wal.clone().or_else(|| self.wal().lost_history().map(ToString::to_string));
+        let why = match (missing, unusable, &target) {
+            // The segment may be there, under the name of the unknown timeline.
+            (Some(segment), Some(why), _) => {
+                let why = format!("{why}, and WAL segment {segment} is missing");
+                return RestoreError::UnusableWal { target, why, end };
+            }
+            (Some(segment), None, _) => return RestoreError::Hole { target, segment, end },
+            (None, Some(why), _) => return RestoreError::UnusableWal { target, why, end },
+            (None, None, Target::Time(time_us)) if *time_us > SystemClock.now_us() => Late::Future,
+            (None, None, _) if timeline < self.wal().latest() => Late::Timeline(timeline),
+            (None, None, _) => self.archived_elsewhere().map_or(Late::NotArchived, Late::Elsewhere),
+        };
+        RestoreError::TooLate { target, end, why }
+    }
+
+    /// Where the cluster archived its WAL when the newest backup was made, if that is not this repository.
+    pub(crate) fn archived_elsewhere(&self) -> Option<String> {
+        let settings = &self.newest().settings;
+        match (settings.archive_url.trim_end_matches('/'), settings.archive_command.as_str()) {
+            ("", "") => None,
+            ("", _) => Some("with archive_command; --restore-command fetches that WAL".to_owned()),
+            (url, _) => (url != self.repository.url()).then(|| format!("to {url}; --from can name that repository")),
+        }
+    }
 }
 
-fn moment_search(time_us: i64, exclusive: bool, history: &[HistoryEntry]) -> MomentSearch {
+fn moment_search(time_us: i64, exclusive: bool, history: &[HistoryEntry]) -> MomentSearch<RestoreError> {
     let created_us = history.first().map_or(0, |entry| entry.time_ms.saturating_mul(1_000));
     MomentSearch::new(time_us.saturating_sub(i64::from(exclusive)), created_us, SystemClock.now_us())
 }

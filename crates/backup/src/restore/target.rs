@@ -2,10 +2,11 @@
 
 use std::fmt;
 
-use chrono::{DateTime, SecondsFormat};
 use serde::{Deserialize, Serialize};
 use understudy_types::{Lsn, RequestId, RestorePointName};
 use understudy_wal::{DecodedRecord, Record};
+
+pub use crate::reading::time_text;
 
 /// The last commit that is restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,10 +82,4 @@ impl Wanted {
             (Self::RestorePoint(_) | Self::Commit(_), _) => false,
         }
     }
-}
-
-/// The time in UTC, as `--to-time` accepts it.
-pub fn time_text(unix_us: i64) -> String {
-    let time = DateTime::from_timestamp_micros(unix_us);
-    time.map_or_else(|| format!("{unix_us} µs"), |time| time.to_rfc3339_opts(SecondsFormat::Micros, true))
 }

@@ -26,7 +26,7 @@ pub async fn newest(repository: &Repository) -> Result<Access, RepositoryError> 
 
 /// The highest revision of the users that have protected a backup. Reads all manifests.
 pub(crate) async fn needed(repository: &Repository) -> Result<Option<u64>, RepositoryError> {
-    Ok(repository.backups().await?.readable.iter().filter_map(|backup| backup.access_revision).max())
+    Ok(repository.manifests().await?.readable.iter().filter_map(|backup| backup.access_revision).max())
 }
 
 /// What replaces `known`, if anything does. `needed` is the result of [`needed`] if it is above the revision of `known`.
@@ -43,7 +43,7 @@ pub(crate) async fn newer(
 /// copy with other admins.
 pub(crate) async fn warnings(repository: &Repository, access: &Access) -> Result<Vec<String>, RepositoryError> {
     let (url, mut warnings) = (repository.url(), Vec::new());
-    let newest = repository.backups().await?.readable.pop();
+    let newest = repository.manifests().await?.readable.pop();
     if !access.users.is_empty() && newest.is_some_and(|backup| !backup.is_archived_in(repository)) {
         warnings.push(format!(
             "{url} was not the archive_url of the cluster, so it may lack later changes of users; check them with \

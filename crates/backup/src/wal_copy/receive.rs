@@ -10,6 +10,7 @@ use understudy_wal::segment::{is_segment_file_name, parse_segment_file_name, seg
 use understudy_wal::{DecodeError, Decoder, OfflineLog, Wal, WalConfig, WalError, seeded};
 
 use super::{Beginning, WalCopyError};
+use crate::ownership;
 use crate::repository::Repository;
 
 /// Writes a copy.
@@ -67,7 +68,10 @@ impl WalReceiver {
             if dir.is_dir() {
                 fs::remove_dir_all(&dir).map_err(io("remove", &dir))?;
             }
-            create_log(dir, &beginning, history)
+            let log = create_log(dir.clone(), &beginning, history);
+            ownership::inherit(&dir);
+            ownership::inherit_below(&dir);
+            log
         };
         self.log = Some(run_blocking(create).await?);
         Ok(())
@@ -76,7 +80,13 @@ impl WalReceiver {
     /// Appends whole records. They are durable when this returns.
     pub async fn receive(&mut self, start: Lsn, records: Bytes) -> Result<(), WalCopyError> {
         let log = self.log.clone().ok_or_else(|| WalCopyError::Malformed("records before the beginning".to_owned()))?;
-        let flushed = run_blocking(move || log.append(start, records)).await?;
+        let dir = self.dir.clone();
+        let append = move || {
+            let flushed = log.append(start, records);
+            ownership::inherit_below(&dir);
+            flushed
+        };
+        let flushed = run_blocking(append).await?;
         self.store_complete(flushed).await
     }
 

@@ -9,7 +9,7 @@ use understudy_wal::{OfflineLog, ReadOnlyFiles};
 
 use super::WalCopyError;
 use super::receive::check_unused;
-use crate::repository::Repository;
+use crate::repository::{Repository, RepositoryError, find_entry};
 
 /// A running copy may remove a file while it is being read.
 const ATTEMPTS_MAX: usize = 3;
@@ -27,7 +27,12 @@ pub struct ReceivedWal {
 impl ReceivedWal {
     /// `None` if nobody copies WAL to this repository. Blocks on IO.
     pub fn find(repository: &Repository) -> Result<Option<Self>, WalCopyError> {
-        let Some(dir) = repository.received_dir().filter(|dir| dir.is_dir()) else { return Ok(None) };
+        let Some(dir) = repository.received_dir() else { return Ok(None) };
+        let failed = |source| WalCopyError::Io { action: "find", path: dir.display().to_string(), source };
+        if find_entry(&dir).map_err(failed)?.is_none() {
+            return Ok(None);
+        }
+
         let mut found = Self::read_log(&dir);
         for _ in 1..ATTEMPTS_MAX {
             if found.is_ok() {
@@ -49,6 +54,11 @@ impl ReceivedWal {
         let (history, first) = (log.history().clone(), log.first());
         let timeline = history.timeline_at(Lsn::new(end.get().saturating_sub(1))).unwrap_or_default();
         Ok(Some(Self { dir: dir.to_owned(), history, first, end: Position::new(timeline, end) }))
+    }
+
+    /// The timeline of the last record.
+    pub fn timeline(&self) -> TimelineId {
+        self.end.timeline
     }
 
     /// The first position.
@@ -74,7 +84,16 @@ impl ReceivedWal {
     }
 
     /// The content of a segment file; `None` if it was moved to the complete ones in the meantime.
-    pub async fn read(&self, name: &str) -> Option<Bytes> {
-        tokio::fs::read(self.dir.join(name)).await.ok().map(Bytes::from)
+    pub async fn read(&self, name: &str) -> Result<Option<Bytes>, RepositoryError> {
+        let path = self.dir.join(name);
+        match tokio::fs::read(&path).await {
+            Ok(content) => Ok(Some(content.into())),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(RepositoryError::Store {
+                action: "read",
+                object: path.display().to_string(),
+                reason: error.to_string(),
+            }),
+        }
     }
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use understudy_backup::reading::Index;
 use understudy_backup::reading::survey::{Survey, survey};
 use understudy_backup::restore::{Request, RestoreError, Restored, Target, Then, dry_run, restore};
 use understudy_backup::seed::digest::{Algorithm, hash_file};
@@ -12,7 +13,7 @@ use understudy_types::TimelineId;
 use crate::cluster::{Cluster, content_of};
 
 /// Fills and archives a segment that has a restore point.
-async fn segment(cluster: &mut Cluster, name: &str) {
+pub async fn segment(cluster: &mut Cluster, name: &str) {
     cluster.move_clock(1_000);
     cluster.commit(name, Some("value".to_owned()), None).await;
     cluster.restore_point(name).await;
@@ -34,7 +35,7 @@ async fn cluster() -> Cluster {
 }
 
 /// Restores, and compares the content.
-async fn check(cluster: &Cluster, target: Target) -> Result<Restored, RestoreError> {
+pub async fn check(cluster: &Cluster, target: Target) -> Result<Restored, RestoreError> {
     let (dir, request) = (tempfile::tempdir().unwrap(), Request { target, ..Request::everything(cluster.url()) });
     let restored = restore(&request, Then::Promote, dir.path(), &watch::Sender::default()).await?;
     let new = restored.cluster.clone();
@@ -48,7 +49,8 @@ fn warns(restored: &Restored, text: &str) -> bool {
 }
 
 async fn surveyed(cluster: &Cluster, search_time: Duration) -> (Survey, Vec<String>) {
-    let found = survey(&cluster.repository, cluster.backups.clone(), search_time).await.unwrap();
+    let index = Index::complete(&cluster.repository, &[]).await.unwrap();
+    let found = survey(&index, search_time).await.unwrap();
     let names = found.restore_points.iter().map(|point| point.name.to_string()).collect();
     (found, names)
 }
@@ -179,5 +181,41 @@ async fn a_damaged_segment_affects_only_the_moments_up_to_the_next_backup() {
                 Err(error) => assert!(name == "b" && error.to_string().contains(second), "{name}: {error}"),
             }
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unreadable_entry_stops_only_the_restores_that_need_it() {
+    let mut cluster = cluster().await;
+    let early = Target::Lsn(cluster.archived);
+    cluster.fail_over().await;
+    segment(&mut cluster, "e").await;
+    let [old, new] = &cluster.backups[..] else { panic!("two backups") };
+    let own = new.contents().find(|file| old.contents().all(|other| other.digest != file.digest)).unwrap();
+    let digest = own.digest.to_string();
+    let object = format!("objects/{}/{digest}.zst", &digest[..2]);
+    fs::create_dir(cluster.stored("checks")).unwrap();
+    fs::create_dir(cluster.stored("received")).unwrap();
+
+    for (name, is_needed) in [
+        (object.as_str(), false),
+        ("checks", false),
+        ("wal/00000001/000000010000000000000002.zst", false),
+        ("wal/00000002/000000020000000000000005.zst", true),
+        ("wal/00000002.history", true),
+        ("wal/00000002", true),
+        ("received", true),
+    ] {
+        fs::rename(cluster.stored(name), cluster.stored("aside")).unwrap();
+        std::os::unix::fs::symlink("nowhere", cluster.stored(name)).unwrap();
+        match check(&cluster, Target::End).await {
+            Ok(restored) => assert!(!is_needed && restored.cluster.end.lsn == cluster.archived, "{name}"),
+            Err(error) => {
+                assert!(is_needed && error.to_string().contains(name), "{name}: {error}");
+                check(&cluster, early.clone()).await.expect(name);
+            }
+        }
+        fs::remove_file(cluster.stored(name)).unwrap();
+        fs::rename(cluster.stored("aside"), cluster.stored(name)).unwrap();
     }
 }

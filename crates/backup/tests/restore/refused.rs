@@ -5,6 +5,7 @@ use std::path::Path;
 
 use tokio::sync::watch;
 use understudy_backup::new_cluster::NewCluster;
+use understudy_backup::reading::ArchiveError;
 use understudy_backup::repository::Repository;
 use understudy_backup::restore::{
     FollowedTimeline, Progress, Request, RestoreError, Target, Then, WalEnd, restore, time_text,
@@ -134,7 +135,7 @@ async fn a_damaged_segment_ends_a_restore_with_what_can_be_restored() {
     cluster.repository.put_segment(TimelineId::FIRST, &names[4], damaged.into()).await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     let error = run(&everything(&cluster), dir.path()).await.unwrap_err();
-    let RestoreError::DamagedSegment { segment, lsn, .. } = &error else { panic!("{error}") };
+    let RestoreError::Archive(ArchiveError::DamagedSegment { segment, lsn, .. }) = &error else { panic!("{error}") };
     assert_eq!(segment, &names[4]);
     assert!(error.to_string().ends_with(&format!("a restore is possible with --to-lsn {lsn}")), "{error}");
     let second = tempfile::tempdir().unwrap();

@@ -189,6 +189,7 @@ fn summary_text(summary: &v1::VerifySummary) -> String {
 
 fn expired_text(expired: &v1::ExpireBackupsResponse) -> String {
     let mut text = match expired.removed.len() {
+        0 if !expired.unreadable.is_empty() => "no backup was removed\n".to_owned(),
         0 => "no backup had to be removed\n".to_owned(),
         _ => format!("removed {}\n", expired.removed.join(", ")),
     };

@@ -4,21 +4,21 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::*;
-use crate::base_backup::inventory::{Inventory, check_before_expiry};
+use crate::base_backup::scrub::{Scrubber, check_before_expiry};
 
 impl Fixture {
     fn object(&self, content: &str) -> PathBuf {
         self.repository.object_url(digest(content)).strip_prefix("file://").unwrap().into()
     }
 
-    async fn inventory(&self) -> Inventory {
-        Inventory::take(&self.repository, &[(self.repository.clone(), Lsn::INVALID)], None).await.unwrap()
+    async fn scrubber(&self) -> Scrubber {
+        Scrubber::open(&self.repository, &[(self.repository.clone(), Lsn::INVALID)]).await.unwrap()
     }
 
     /// Returns what is known afterwards, also to another process.
     async fn check(&self, bytes: u64) -> Vec<String> {
-        self.inventory().await.read_share(bytes).await.unwrap();
-        self.inventory().await.problems().collect()
+        self.scrubber().await.read_share(bytes).await.unwrap();
+        self.scrubber().await.index.problems().collect()
     }
 }
 
@@ -29,10 +29,10 @@ async fn a_damaged_file_is_remembered_and_never_reused() {
     fs::write(fixture.object("shared"), "rot").unwrap();
     assert!(fixture.check(0).await.is_empty(), "nothing was read");
     assert_eq!(fixture.check(u64::MAX).await.len(), 1);
-    assert!(fixture.inventory().await.need_of_backup(&first.history).is_some());
+    assert!(fixture.scrubber().await.index.need_of_backup(&first.history).is_some());
 
     fixture.back_up(2, &["shared"]).await;
-    assert_eq!(fixture.inventory().await.whole_backups().len(), 2, "the first one is whole again");
+    assert_eq!(fixture.scrubber().await.index.whole_backups().len(), 2, "the first one is whole again");
     assert_eq!(fixture.verify(None).await.1, [""; 0]);
 }
 
@@ -59,12 +59,12 @@ async fn a_read_that_fails_proves_nothing_but_is_reported() {
     std::os::unix::fs::symlink("/proc/self/mem", fixture.object("a")).unwrap();
 
     assert_eq!(fixture.check(u64::MAX).await, [""; 0]);
-    let unread = async || fixture.inventory().await.last_check.unwrap().unread.into_values().collect::<String>();
+    let unread = async || fixture.scrubber().await.last_check.unwrap().unread.into_values().collect::<String>();
     assert!(unread().await.contains("cannot read"));
 
     fs::remove_file(fixture.object("a")).unwrap();
     fs::write(fixture.object("a"), whole).unwrap();
-    fixture.inventory().await.retry_unread().await.unwrap();
+    fixture.scrubber().await.retry_unread().await.unwrap();
     assert_eq!(unread().await, "");
 }
 
@@ -87,15 +87,15 @@ async fn only_a_hole_after_the_newest_backup_needs_another_one() {
     let fixture = Fixture::new();
     fixture.archive(1..8).await;
     let history = fixture.back_up(2, &["a"]).await.history;
-    assert_eq!(fixture.inventory().await.need_of_backup(&history), None);
+    assert_eq!(fixture.scrubber().await.index.need_of_backup(&history), None);
 
     fixture.repository.remove_segment(TimelineId::FIRST, &segment_name(4)).await.unwrap();
-    assert!(fixture.inventory().await.need_of_backup(&history).unwrap().contains(&segment_name(4)));
+    assert!(fixture.scrubber().await.index.need_of_backup(&history).unwrap().contains(&segment_name(4)));
 
     fixture.back_up(5, &["a"]).await;
-    let inventory = fixture.inventory().await;
-    assert_eq!(inventory.need_of_backup(&history), None);
-    assert_eq!(inventory.problems().count(), 1);
+    let scrubber = fixture.scrubber().await;
+    assert_eq!(scrubber.index.need_of_backup(&history), None);
+    assert_eq!(scrubber.index.problems().count(), 1);
 }
 
 #[tokio::test]
@@ -138,4 +138,65 @@ async fn files_that_cannot_be_read_are_stored_again_even_if_the_check_gave_up_be
 
     fixture.back_up(2, &contents).await;
     assert_eq!(fixture.verify(None).await.1, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_file_that_has_changed_is_read_before_it_is_reused() {
+    for (rot, checks) in [("", 0), ("", 1), ("rot", 1), ("rot", 2)] {
+        let fixture = Fixture::new();
+        fixture.back_up(1, &["changed", "same"]).await;
+        if checks > 0 {
+            fixture.check(u64::MAX).await;
+        }
+        let written = fixture.object("changed").metadata().unwrap().modified().unwrap();
+        fs::write(fixture.object("changed"), rot).unwrap();
+        fs::File::open(fixture.object("changed")).unwrap().set_modified(written).unwrap();
+
+        // A check that does not read the file must not vouch for it.
+        if checks != 1 {
+            fixture.check(0).await;
+        }
+        assert_eq!(fixture.repository.reusable_objects().await.unwrap().unchanged, [digest("same")].into());
+        fixture.back_up(2, &["changed", "same"]).await;
+        assert_eq!(fixture.verify(None).await.1, [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn a_file_that_was_only_touched_is_read_once() {
+    let fixture = Fixture::new();
+    fixture.back_up(1, &["a"]).await;
+    fs::File::open(fixture.object("a")).unwrap().set_modified(SystemTime::now() + Duration::from_secs(3_600)).unwrap();
+    fixture.check(0).await;
+    assert_eq!(fixture.repository.reusable_objects().await.unwrap().unchecked.len(), 1);
+
+    check_before_backup(&fixture.repository, &[], 0).await.unwrap();
+    assert_eq!(fixture.repository.reusable_objects().await.unwrap().unchanged.len(), 1);
+}
+
+#[tokio::test]
+async fn any_entry_that_cannot_be_examined_stops_an_expiry() {
+    let fixture = Fixture::new();
+    fixture.archive(1..5).await;
+    fixture.back_up(2, &["old"]).await;
+    fixture.back_up(3, &["new"]).await;
+    fixture.check(0).await;
+    fs::create_dir(fixture.path("received")).unwrap();
+
+    let segment = format!("wal/00000001/{}.zst", segment_name(4));
+    let others = [&segment, "wal/00000001.history", "wal/00000001", "wal", "received", "checks", "objects"];
+    let files = [fixture.object("new"), fixture.object("new").parent().unwrap().to_owned()];
+    let archives = [fixture.repository.clone()];
+    let aside = fixture.dir.path().join("aside");
+    for entry in files.into_iter().chain(others.map(|name| fixture.path(name))) {
+        fs::rename(&entry, &aside).unwrap();
+        std::os::unix::fs::symlink("nowhere", &entry).unwrap();
+        let error = expire(&fixture.repository, &archives, KEEP_ONE).await.unwrap_err().to_string();
+        assert!(error.contains(entry.to_str().unwrap()), "{error}");
+        fs::remove_file(&entry).unwrap();
+        fs::rename(&aside, &entry).unwrap();
+    }
+
+    let expired = expire(&fixture.repository, &archives, KEEP_ONE).await.unwrap();
+    assert_eq!((expired.backups.len(), expired.segments), (1, 1));
 }

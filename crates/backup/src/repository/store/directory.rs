@@ -8,29 +8,76 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use chrono::{DateTime, Utc};
 
-use super::{Listed, Store, generic};
+use super::list::LISTED_PER_REQUEST_MAX;
+use super::{Cause, Failure, Listed, Store, generic};
 use crate::private;
 use crate::repository::RepositoryError;
 
+/// An entry with one of these endings stands for an object, even if it is no file.
+const OBJECT_ENDINGS: [&str; 4] = [".zst", ".json", ".history", ".age"];
+
 impl Store {
-    /// The objects directly in `dir`, in ascending order of their names. Unlike [`Store::list`], this leaves none out: it
-    /// returns an error in the place of an object whose file cannot be examined.
-    pub async fn list_each(&self, dir: &str) -> Result<Vec<Result<Listed, RepositoryError>>, RepositoryError> {
-        let Some(root) = self.directory() else {
-            return Ok(self.list(dir, None).await?.into_iter().map(Ok).collect());
-        };
-        let path = root.join(dir);
-        let list = async move { tokio::task::spawn_blocking(move || files_in(&path)).await?.map_err(generic) };
-        let listed = |(name, found): (String, io::Result<Metadata>)| match found.and_then(|file| listed(&name, &file)) {
-            Ok(listed) => Ok(listed),
-            Err(error) => {
-                let object = self.url_of(&format!("{dir}/{name}"));
-                Err(RepositoryError::Store { action: "read", object, reason: error.to_string() })
+    /// The files in `dir` and in its directories. No object lies deeper.
+    pub(super) async fn list_tree(
+        &self,
+        root: &Path,
+        dir: &str,
+        after: Option<&str>,
+    ) -> Result<Vec<Listed>, RepositoryError> {
+        let (dirs, mut found) = self.list_files(root, dir, after).await?;
+        for name in dirs {
+            match self.list_files(root, &format!("{dir}/{name}"), after).await {
+                Ok((_, files)) => found.extend(files),
+                Err(Failure { error: RepositoryError::Store { reason, .. }, cause: Cause::Lasting }) => {
+                    found.push(Listed { name, fault: Some(reason), ..Listed::default() });
+                }
+                Err(failure) => return Err(failure.into()),
             }
-        };
-        Ok(self.run("list", dir, 0, list).await?.into_iter().map(listed).collect())
+        }
+        Ok(found)
+    }
+
+    /// The names of the directories in `dir`, and its files whose name is greater than `after`.
+    pub(super) async fn list_files(
+        &self,
+        root: &Path,
+        dir: &str,
+        after: Option<&str>,
+    ) -> Result<(Vec<String>, Vec<Listed>), Failure> {
+        let (dirs, mut names) = self.attempt("list", dir, 0, self.request_names(dir)).await?;
+        names.retain(|name| Some(name.as_str()) > after);
+
+        let mut files = Vec::new();
+        for page in names.chunks(LISTED_PER_REQUEST_MAX) {
+            let page = page.to_vec();
+            let path = root.join(dir);
+            let examine_all = move || page.into_iter().filter_map(|name| examine(&path, name)).collect::<Vec<_>>();
+            let request = async move { Ok(tokio::task::spawn_blocking(examine_all).await?) };
+            files.extend(self.attempt("list", dir, 0, request).await?);
+        }
+        Ok((dirs, files))
+    }
+
+    /// `object_store` also answers "not found" for a broken link, and for a directory in the place of the object.
+    pub(super) fn with_proven_absence<T, F>(
+        &self,
+        path: &str,
+        request: F,
+    ) -> impl Future<Output = object_store::Result<T>> + use<T, F>
+    where
+        F: Future<Output = object_store::Result<T>>,
+    {
+        let file = self.directory().map(|root| root.join(path));
+        async move {
+            let answer = request.await;
+            if matches!(answer, Err(object_store::Error::NotFound { .. }))
+                && let Some(file) = file
+            {
+                tokio::task::spawn_blocking(move || find_file(&file)).await?.map_err(generic)?;
+            }
+            answer
+        }
     }
 
     /// Like [`Store::create`], but only the owner can read the file, and enter the directory that it is in.
@@ -90,35 +137,64 @@ fn is_temporary(name: &str) -> bool {
     number.is_some_and(|number| !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-fn listed(name: &str, file: &Metadata) -> io::Result<Listed> {
-    let modified = DateTime::<Utc>::from(file.modified()?);
-    Ok(Listed { name: name.to_owned(), size: file.len(), modified_us: modified.timestamp_micros() })
+/// `None` only if nothing is there. A link to a disk that is not mounted is an error, also further up in `path`.
+pub(crate) fn find_entry(path: &Path) -> io::Result<Option<Metadata>> {
+    match fs::metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        found => return found.map(Some),
+    }
+    match path
+        .ancestors()
+        .take_while(|ancestor| !ancestor.exists())
+        .find(|ancestor| ancestor.components().as_path().is_symlink())
+    {
+        Some(link) => Err(io::Error::other(format!("the target of the link {} does not exist", link.display()))),
+        None => Ok(None),
+    }
 }
 
-/// The entries of a directory, which does not have to exist. A link to a disk that is not mounted is an error.
+fn find_file(path: &Path) -> io::Result<Option<Metadata>> {
+    let found = find_entry(path)?;
+    if found.as_ref().is_some_and(Metadata::is_dir) { Err(ErrorKind::IsADirectory.into()) } else { Ok(found) }
+}
+
+/// `None` if the file was removed since it was listed.
+fn examine(dir: &Path, name: String) -> Option<Listed> {
+    let file = match find_file(&dir.join(&name)) {
+        Ok(file) => file?,
+        Err(error) => return Some(Listed { name, fault: Some(error.to_string()), ..Listed::default() }),
+    };
+    let micros = |seconds: i64, nanos: i64| seconds.saturating_mul(1_000_000).saturating_add(nanos / 1_000);
+    let modified_us = micros(file.mtime(), file.mtime_nsec());
+    let changed_us = micros(file.ctime(), file.ctime_nsec()).max(modified_us);
+    Some(Listed { name, size: file.len(), modified_us, changed_us, fault: None })
+}
+
+/// The entries of a directory, which does not have to exist.
 fn entries(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
     match fs::read_dir(dir) {
         Ok(entries) => entries.collect(),
-        Err(error) if error.kind() == ErrorKind::NotFound && !dir.is_symlink() => Ok(Vec::new()),
+        Err(error) if error.kind() == ErrorKind::NotFound => find_entry(dir).map(|_| Vec::new()),
         Err(error) => Err(error),
     }
 }
 
-fn files_in(dir: &Path) -> io::Result<Vec<(String, io::Result<Metadata>)>> {
-    let mut files = Vec::new();
+/// The names of the directories and of the objects. Where the kind of an entry is not known, its name decides.
+pub(super) fn names_of_entries(dir: &Path) -> io::Result<(Vec<String>, Vec<String>)> {
+    let mut dirs = Vec::new();
+    let mut objects = Vec::new();
     for entry in entries(dir)? {
-        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-        let file = fs::metadata(&path);
-        // A link without a target is there, but not found.
-        let is_missing =
-            |found: &io::Result<Metadata>| matches!(found, Err(error) if error.kind() == ErrorKind::NotFound);
-        let was_removed = is_missing(&file) && is_missing(&fs::symlink_metadata(&path));
-        if !was_removed && !is_temporary(&name) && !file.as_ref().is_ok_and(Metadata::is_dir) {
-            files.push((name, file));
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let is_object = OBJECT_ENDINGS.iter().any(|ending| name.ends_with(ending))
+            || entry.file_type().is_ok_and(|kind| kind.is_file())
+            || fs::metadata(entry.path()).map_or(name.contains('.'), |found| !found.is_dir());
+        if !is_object {
+            dirs.push(name);
+        } else if !is_temporary(&name) {
+            objects.push(name);
         }
     }
-    files.sort_by(|(one, _), (other, _)| one.cmp(other));
-    Ok(files)
+    Ok((dirs, objects))
 }
 
 /// Returns the directories in `dir`.

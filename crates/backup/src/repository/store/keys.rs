@@ -202,7 +202,7 @@ impl Store {
 
         let number = top.list_wrapped_keys().await?.first().map_or(0, |(number, _)| *number).saturating_add(1);
         let [first, copy] = names_of(number);
-        if !top.create_raw(&first, wrapped).await? {
+        if !top.create_raw(&first, wrapped.clone()).await? && top.read_raw(&first).await? != Some(wrapped) {
             let reason = "another command changes the keys at the same time; run this one again".to_owned();
             return Err(RepositoryError::Store { action: "write", object: top.url_of(&first), reason });
         }
@@ -336,17 +336,15 @@ impl Store {
 
     /// The credentials for a plain repository may allow only the directory of one cluster. No key is known then.
     async fn shows_a_key(&self) -> Result<bool, RepositoryError> {
-        let inner = Arc::clone(&self.inner);
-        let root = self.root.clone();
+        let request = self.request_names("");
         let list = async move {
-            match inner.list_with_delimiter(Some(&root)).await {
+            match request.await {
                 Err(error) if is_denied(&error) => Ok(Vec::new()),
-                listed => listed.map(|listed| listed.objects),
+                listed => listed.map(|(_, objects)| objects),
             }
         };
-        let objects = unless_missing(self.run("list", "", 0, list).await)?.unwrap_or_default();
-        let names = objects.iter().filter_map(|object| object.location.filename()).map(str::to_owned);
-        Ok(!wrapped_keys(names.collect()).is_empty())
+        let names = unless_missing(self.attempt("list", "", 0, list).await)?.unwrap_or_default();
+        Ok(!wrapped_keys(names).is_empty())
     }
 
     /// Whether a cluster has stored anything, also in the directory of a node.

@@ -1,30 +1,60 @@
-//! Lists the objects of a store.
+//! Lists the objects of a store. An object that cannot be examined is listed, too, because unreadable is not absent.
 
 use std::sync::Arc;
 
 use object_store::path::Path;
 use tokio_stream::StreamExt;
 
-use super::{Store, unless_missing};
+use super::directory::names_of_entries;
+use super::{Failure, Store, generic, unless_missing};
 use crate::repository::RepositoryError;
 
 /// The number of objects that are listed within [`super::REQUEST_TIMEOUT`], as many as S3 puts into one response.
-const LISTED_PER_REQUEST_MAX: usize = 1000;
+pub(super) const LISTED_PER_REQUEST_MAX: usize = 1000;
 
 /// An object in a list.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::repository) struct Listed {
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Listed {
     /// The last part of its path.
     pub name: String,
     /// As stored, in bytes.
     pub size: u64,
     /// Unix time in microseconds.
     pub modified_us: i64,
+    /// Like `modified_us`, but no tool that copies files can set it back.
+    pub changed_us: i64,
+    /// Why the entry cannot be examined. Its size and times are zero then, and it may be a directory.
+    pub fault: Option<String>,
 }
 
 impl Store {
     /// All objects below `dir`, in ascending order of their names. With `after`, only those with a greater name.
     pub async fn list(&self, dir: &str, after: Option<&str>) -> Result<Vec<Listed>, RepositoryError> {
+        let mut found = match self.directory() {
+            Some(root) => self.list_tree(&root, dir, after).await?,
+            None => self.repeat(dir, || self.list_bucket(dir, after)).await?,
+        };
+        found.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(found)
+    }
+
+    /// The objects directly in `dir`, in ascending order of their names, with an error in the place of each one that has a fault.
+    pub async fn list_each(&self, dir: &str) -> Result<Vec<Result<Listed, RepositoryError>>, RepositoryError> {
+        let found = match self.directory() {
+            Some(root) => self.list_files(&root, dir, None).await?.1,
+            None => self.list(dir, None).await?,
+        };
+        let check = |listed: Listed| match listed.fault {
+            None => Ok(listed),
+            Some(reason) => {
+                let object = self.url_of(&format!("{dir}/{}", listed.name));
+                Err(RepositoryError::Store { action: "read", object, reason })
+            }
+        };
+        Ok(found.into_iter().map(check).collect())
+    }
+
+    async fn list_bucket(&self, dir: &str, after: Option<&str>) -> Result<Vec<Listed>, Failure> {
         let prefix = self.path(dir);
         let mut objects = match after {
             Some(name) => self.inner.list_with_offset(Some(&prefix), &prefix.clone().join(name)),
@@ -42,33 +72,49 @@ impl Store {
                 }
                 Ok((page, None))
             };
-            let Some((page, rest)) = unless_missing(self.run("list", dir, 0, next).await)? else { break };
+            let Some((page, rest)) = unless_missing(self.attempt("list", dir, 0, next).await)? else { break };
             found.extend(page.into_iter().map(|object| Listed {
                 name: object.location.filename().unwrap_or_default().to_owned(),
                 size: object.size,
                 modified_us: object.last_modified.timestamp_micros(),
+                changed_us: object.last_modified.timestamp_micros(),
+                fault: None,
             }));
             let Some(rest) = rest else { break };
             objects = rest;
         }
         // Some servers ignore the offset, or include it.
         found.retain(|object| after.is_none_or(|after| object.name.as_str() > after));
-        found.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(found)
     }
 
     /// The names of the directories and of the objects directly in `dir`, in ascending order.
     pub async fn names_in(&self, dir: &str) -> Result<(Vec<String>, Vec<String>), RepositoryError> {
-        let (inner, prefix) = (Arc::clone(&self.inner), self.path(dir));
-        let list = async move { inner.list_with_delimiter(Some(&prefix)).await };
-        let Some(found) = unless_missing(self.run("list", dir, 0, list).await)? else {
-            return Ok(Default::default());
-        };
-        let name = |path: &Path| path.filename().map(str::to_owned);
-        let mut dirs: Vec<String> = found.common_prefixes.iter().filter_map(name).collect();
-        let mut objects: Vec<String> = found.objects.iter().filter_map(|object| name(&object.location)).collect();
-        dirs.sort();
-        objects.sort();
-        Ok((dirs, objects))
+        let list = || async { unless_missing(self.attempt("list", dir, 0, self.request_names(dir)).await) };
+        Ok(self.repeat(dir, list).await?.unwrap_or_default())
+    }
+
+    /// The request of [`Store::names_in`].
+    pub(super) fn request_names(
+        &self,
+        dir: &str,
+    ) -> impl Future<Output = object_store::Result<(Vec<String>, Vec<String>)>> + use<> {
+        let inner = Arc::clone(&self.inner);
+        let prefix = self.path(dir);
+        let directory = self.directory().map(|root| root.join(dir));
+        async move {
+            let (mut dirs, mut objects) = match directory {
+                Some(path) => tokio::task::spawn_blocking(move || names_of_entries(&path)).await?.map_err(generic)?,
+                None => {
+                    let found = inner.list_with_delimiter(Some(&prefix)).await?;
+                    let name = |path: &Path| path.filename().map(str::to_owned);
+                    let objects = found.objects.iter().filter_map(|object| name(&object.location));
+                    (found.common_prefixes.iter().filter_map(name).collect(), objects.collect())
+                }
+            };
+            dirs.sort();
+            objects.sort();
+            Ok((dirs, objects))
+        }
     }
 }

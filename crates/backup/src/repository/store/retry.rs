@@ -1,15 +1,20 @@
 //! When a request to a bucket is repeated. `object_store` does that, with jitter, after throttling, an error of the server and a
-//! lost connection.
+//! lost connection. But it counts its time from the start of the request, which a long transfer has used up when its connection
+//! breaks. [`Store::repeat`] then begins the object again.
 
 use std::time::Duration;
 
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
 };
-use object_store::{BackoffConfig, ClientOptions, RetryConfig};
+use object_store::{BackoffConfig, ClientOptions, ObjectStoreExt, RetryConfig};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 use understudy_types::Backoff;
+use understudy_types::text::causes;
+
+use super::Store;
+use crate::repository::RepositoryError;
 
 const PAUSE_MS_MIN: u64 = 200;
 const PAUSE_MS_MAX: u64 = 3_000;
@@ -17,6 +22,10 @@ const PAUSE_MS_MAX: u64 = 3_000;
 pub(super) const RETRY_MAX: Duration = Duration::from_secs(25);
 /// An endpoint that has never answered is probably mistyped.
 const FIRST_CONTACT_MAX: Duration = Duration::from_millis(500);
+/// How often the transfer of one object is begun.
+const TRANSFERS_MAX: usize = 5;
+/// After a request without an answer, the bucket has this long to show that only one connection was dead.
+const SIGN_OF_LIFE_MAX: Duration = Duration::from_secs(3);
 
 pub(super) const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
@@ -29,6 +38,83 @@ pub(super) const RETRIES: RetryConfig = RetryConfig {
 };
 /// For the answers that `object_store` takes as final: a conflict, and throttling inside a batch.
 pub(super) const BACKOFF: Backoff = Backoff::from_millis(PAUSE_MS_MIN, PAUSE_MS_MAX);
+
+/// A failed attempt to transfer an object.
+#[derive(Debug)]
+pub(in crate::repository) struct Failure {
+    pub(super) error: RepositoryError,
+    pub(super) cause: Cause,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Cause {
+    BrokenConnection,
+    Silence,
+    /// Another attempt would fail in the same way.
+    Lasting,
+}
+
+impl Cause {
+    pub fn of(error: &object_store::Error) -> Self {
+        // The circuit breaker wraps the original error.
+        match causes(error).filter_map(|cause| cause.downcast_ref::<HttpError>()).last().map(HttpError::kind) {
+            None | Some(HttpErrorKind::Connect) => Self::Lasting,
+            Some(HttpErrorKind::Timeout) => Self::Silence,
+            Some(_) => Self::BrokenConnection,
+        }
+    }
+}
+
+impl Failure {
+    /// For an error after the server has begun to send an object.
+    pub fn of_body(error: RepositoryError) -> Self {
+        let is_interrupted = matches!(error, RepositoryError::Store { .. });
+        Self { error, cause: if is_interrupted { Cause::BrokenConnection } else { Cause::Lasting } }
+    }
+}
+
+impl From<RepositoryError> for Failure {
+    fn from(error: RepositoryError) -> Self {
+        Self { error, cause: Cause::Lasting }
+    }
+}
+
+impl From<Failure> for RepositoryError {
+    fn from(failure: Failure) -> Self {
+        failure.error
+    }
+}
+
+impl Store {
+    /// Runs `transfer`, and again from its start if it loses its connection to the bucket.
+    pub async fn repeat<T, F>(&self, path: &str, transfer: impl Fn() -> F) -> Result<T, RepositoryError>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let mut backoff = BACKOFF;
+        let mut was_silent = false;
+        for _ in 1..if self.is_bucket() { TRANSFERS_MAX } else { 1 } {
+            let Failure { error, cause } = match Box::pin(transfer()).await {
+                Ok(done) => return Ok(done),
+                Err(failure) => failure,
+            };
+            match cause {
+                Cause::BrokenConnection => {}
+                Cause::Silence if !was_silent && self.is_answering(path).await => was_silent = true,
+                Cause::Silence | Cause::Lasting => return Err(error),
+            }
+
+            tracing::debug!(%error, "repeating a transfer");
+            sleep(backoff.next_pause()).await;
+        }
+        Ok(Box::pin(transfer()).await?)
+    }
+
+    async fn is_answering(&self, path: &str) -> bool {
+        let location = self.path(path);
+        timeout(SIGN_OF_LIFE_MAX.min(self.timeout), self.inner.head(&location)).await.is_ok()
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Connector;
@@ -51,6 +137,7 @@ struct CircuitBreaker {
 #[tonic::async_trait]
 impl HttpService for CircuitBreaker {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let sent_at = Instant::now();
         let answer = self.client.execute(request).await;
         let (began, patience) = &mut *self.outage.lock();
         if answer.is_ok() {
@@ -59,6 +146,18 @@ impl HttpService for CircuitBreaker {
             // `object_store` does not repeat this kind.
             return answer.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error));
         }
-        answer
+
+        match answer {
+            // `object_store` repeats this kind for every method. All our writes may be repeated, also the conditional ones.
+            Err(error) if error.kind() == HttpErrorKind::Interrupted => {
+                Err(HttpError::new(HttpErrorKind::Request, error))
+            }
+            // This is how a proxy reports that its own connection broke, and `object_store` has no time left for a retry.
+            Ok(answer) if answer.status().is_server_error() && sent_at.elapsed() >= RETRY_MAX => {
+                let why = std::io::Error::other(format!("the transfer has ended with {}", answer.status()));
+                Err(HttpError::new(HttpErrorKind::Interrupted, why))
+            }
+            answer => answer,
+        }
     }
 }

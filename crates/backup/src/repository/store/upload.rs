@@ -11,8 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use understudy_types::Backoff;
 
-use super::{Store, Target, unless_missing};
-use crate::repository::RepositoryError;
+use super::{Failure, Store, Target, unless_missing};
 
 const ABORT_BACKOFF: Backoff = Backoff::from_millis(1_000, 300_000);
 /// How long an abort is repeated: the outage that failed the upload may last.
@@ -41,16 +40,16 @@ pub(in crate::repository) struct Upload {
 
 struct Open {
     upload: Box<dyn MultipartUpload>,
-    sending: JoinSet<Result<(), RepositoryError>>,
+    sending: JoinSet<Result<(), Failure>>,
     /// Its directory must stay open until the upload has ended.
-    _target: Target,
+    target: Target,
     _unfinished: RwLockReadGuard<'static, ()>,
 }
 
 impl Store {
     /// Starts to write a large object, which gets its name when the upload is finished. It then replaces an object of
     /// the same name.
-    pub async fn upload(&self, path: &str) -> Result<Upload, RepositoryError> {
+    pub async fn upload(&self, path: &str) -> Result<Upload, Failure> {
         let (store, path) = (self.clone(), path.to_owned());
         // A task of its own receives the id of the upload even if the caller is dropped, and can then abort it.
         let begin = tokio::spawn(async move {
@@ -58,10 +57,10 @@ impl Store {
             let (inner, location, directory) = (store.inner.clone(), store.path(&path), store.directory.clone());
             let request = async move {
                 let target = Target::open(directory, location).await?;
-                Ok((inner.put_multipart(&target.location).await?, target))
+                Ok((target.write(inner.put_multipart(&target.location)).await?, target))
             };
-            let (upload, target) = store.run("write", &path, 0, request).await?;
-            let open = Open { upload, sending: JoinSet::new(), _target: target, _unfinished: unfinished };
+            let (upload, target) = store.attempt("write", &path, 0, request).await?;
+            let open = Open { upload, sending: JoinSet::new(), target, _unfinished: unfinished };
             Ok(Upload { store, path, open: Some(open) })
         });
         begin.await.expect("beginning an upload does not panic")
@@ -70,7 +69,7 @@ impl Store {
 
 impl Upload {
     /// Waits until the link has room, and starts to send the next part. Returns the error of an earlier part.
-    pub async fn put(&mut self, part: Bytes) -> Result<(), RepositoryError> {
+    pub async fn put(&mut self, part: Bytes) -> Result<(), Failure> {
         let (store, path, bytes) = (self.store.clone(), self.path.clone(), part.len() as u64);
         let open = self.open.as_mut().expect("the upload is not finished");
         let permit = store.window.enter().await;
@@ -88,12 +87,12 @@ impl Upload {
     }
 
     /// `bytes` is the size of the object: a directory syncs all of it now.
-    pub async fn finish(mut self, bytes: u64) -> Result<(), RepositoryError> {
+    pub async fn finish(mut self, bytes: u64) -> Result<(), Failure> {
         let open = self.open.as_mut().expect("the upload is not finished");
         while let Some(sent) = open.sending.join_next().await {
             sent.expect("sending a part does not panic")?;
         }
-        self.store.limited("write", &self.path, bytes, open.upload.complete()).await?;
+        self.store.limited("write", &self.path, bytes, open.target.write(open.upload.complete())).await?;
         self.open = None;
         Ok(())
     }
@@ -115,7 +114,9 @@ async fn abort(store: Store, path: String, mut open: Open) {
 
     // A directory allows only one attempt. The next expiry removes what is left there.
     let mut pauses = ABORT_BACKOFF.within(if store.is_bucket() { ABORT_MAX } else { Duration::ZERO });
-    while let Err(error) = unless_missing(store.limited("abort the upload of", &path, 0, open.upload.abort()).await) {
+    while let Err(Failure { error, .. }) =
+        unless_missing(store.limited("abort the upload of", &path, 0, open.upload.abort()).await)
+    {
         let Some(pause) = pauses.next() else {
             return tracing::warn!(%error, "the parts of an incomplete upload remain in the repository");
         };

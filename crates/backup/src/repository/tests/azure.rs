@@ -26,7 +26,7 @@ async fn a_container_in_azurite_is_a_repository() {
     for (url, credential) in [("az://backups/key/ä b#1%20", WITH_KEY), ("az://backups/sas", WITH_SAS)] {
         let repository = repository(url, credential);
         behaves(&repository, files.path()).await;
-        assert_eq!(repository.timelines().await.expect("listed"), [T1]);
+        assert_eq!(repository.timelines().await.expect("listed").with_directory, [T1]);
 
         let mut upload = repository.store.upload("cancelled/object").await.expect("begun");
         for _ in 0..3 {

@@ -318,3 +318,18 @@ async fn an_emptied_repository_gets_neither_the_pinned_key_nor_a_new_one() {
     assert!(matches!(error, RepositoryError::NoArchive { .. }), "{error}");
     assert!(fixture.key_files().is_empty());
 }
+
+#[tokio::test]
+async fn a_key_that_cannot_be_read_is_neither_absent_nor_a_fault_of_a_backup() {
+    let (fixture, _) = Fixture::with_backup().await;
+    for name in fixture.key_files() {
+        let path = fixture.path("repository").join(name);
+        fs::remove_file(&path).unwrap();
+        std::os::unix::fs::symlink("nowhere", path).unwrap();
+    }
+
+    let error = fixture.with_key("right").backups().await.unwrap_err().to_string();
+    assert!(error.contains("cannot read") && error.contains("repository-key"), "{error}");
+    let error = fixture.open(Encryption::Off).note_damage("a", "plain").await.unwrap_err();
+    assert!(matches!(error, RepositoryError::Key(KeyError::Needed { .. })), "{error}");
+}

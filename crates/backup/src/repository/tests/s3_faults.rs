@@ -90,7 +90,7 @@ async fn concurrent_uploads_share_a_slow_link_without_timing_out() {
         for _ in 0..4 {
             upload.put(part.clone()).await?;
         }
-        upload.finish(32 << 20).await
+        upload.finish(32 << 20).await.map_err(RepositoryError::from)
     };
     let small = async |name: u32| store.create(&format!("small/{name}"), part.clone()).await;
     tokio::try_join!(try_join_all((0..4).map(large)), try_join_all((0..4).map(small))).expect("stored");
@@ -142,4 +142,43 @@ async fn an_upload_that_cannot_be_completed_succeeds_if_the_object_is_there() {
     let digest = hash_file(&path, Algorithm::Sha256, &Default::default()).expect("hashed").finish();
     inner.set(Fault::AnswerLost);
     assert_eq!(repository.put_object(digest, &path).await.expect("stored"), Put::Identical);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broken_connection_costs_the_transfer_of_one_object() {
+    let (inner, repository) = in_memory();
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("file");
+    for bytes in [1_000, 9 << 20] {
+        let content = noise(1, bytes);
+        std::fs::write(&path, &content).unwrap();
+        let digest = hash_file(&path, Algorithm::Sha256, &Default::default()).unwrap().finish();
+        inner.set(Fault::Resets(2));
+        assert_eq!(repository.put_object(digest, &path).await.unwrap(), Put::Created);
+        inner.set(Fault::Resets(2));
+        repository.check_object(digest).await.unwrap();
+        inner.set(Fault::Resets(2));
+        repository.get_object(digest, &path).await.unwrap();
+        assert!(std::fs::read(&path).unwrap() == content);
+    }
+
+    inner.set(Fault::Resets(2));
+    repository.put_segment(T1, "a", "content".into()).await.unwrap();
+    inner.set(Fault::Resets(2));
+    assert_eq!(repository.get_segment(T1, "a").await.unwrap().unwrap(), "content");
+
+    inner.set(Fault::Resets(u32::MAX));
+    let error = repository.get_segment(T1, "a").await.unwrap_err();
+    assert!(matches!(error, RepositoryError::Store { .. }), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_connection_is_replaced_if_the_bucket_answers() {
+    let (inner, repository) = in_memory();
+    repository.put_segment(T1, "a", "content".into()).await.unwrap();
+    inner.set(Fault::Hangs);
+    let mut reading = std::pin::pin!(repository.get_segment(T1, "a"));
+    assert!(futures::FutureExt::now_or_never(&mut reading).is_none());
+    inner.set(Fault::None);
+    assert_eq!(reading.await.unwrap().unwrap(), "content");
 }

@@ -13,11 +13,11 @@ use understudy_api::v1;
 use understudy_api::v1::fetch_backup_response::Event;
 use understudy_backup::base_backup::BackupError;
 use understudy_backup::base_backup::create::check_contents;
-use understudy_backup::base_backup::inventory::check_before_backup;
+use understudy_backup::base_backup::scrub::check_before_backup;
 use understudy_backup::base_backup::transfer::{Piece, receive_backup};
-use understudy_backup::private;
 use understudy_backup::repository::Repository;
 use understudy_backup::seed::manifest::Digest;
+use understudy_backup::{ownership, private};
 use understudy_client::{BackupStream, Client};
 use understudy_types::data_dir::IDENTITY;
 use understudy_types::{Lsn, SystemId};
@@ -79,6 +79,7 @@ async fn to_directory(
     fs::create_dir_all(&spool)
         .and_then(|()| private::restrict(&spool))
         .with_context(|| format!("cannot create {}", spool.display()))?;
+    ownership::inherit(&spool);
     let lock = fs::File::open(&spool).with_context(|| format!("cannot open {}", spool.display()))?;
     lock.try_lock().with_context(|| format!("another backup is being written to {}", dir.display()))?;
     // An earlier attempt may have left incomplete files.
@@ -96,7 +97,14 @@ async fn to_directory(
     let waiting = private.as_ref().map_or(spool.as_path(), tempfile::TempDir::path);
     // A damaged backup does not prevent a new one.
     let previous = repository.backups().await?.readable.pop().map(|backup| backup.node.to_string());
-    let present = repository.reusable_objects().await?.into_iter().collect();
+    let reusable = repository.reusable_objects().await?;
+    let mut present = Vec::from_iter(reusable.unchanged);
+    for digest in reusable.unchecked {
+        if repository.check_object(digest).await.is_ok() {
+            present.push(digest);
+        }
+    }
+
     let events = client.fetch_backup(request(args, present), previous.as_deref()).await?;
     let manifest = receive_backup(&repository, waiting, STORES_MAX, pieces(events, progress), || Ok(())).await?;
     check_contents(&repository, &manifest).await?;

@@ -7,7 +7,7 @@ use understudy_admin::backups::{backup_progress, expired_backups, expiry_rule};
 use understudy_api::v1;
 use understudy_backup::base_backup::create::Progress;
 use understudy_backup::base_backup::verify::Verified;
-use understudy_backup::base_backup::{expire, inventory, verify};
+use understudy_backup::base_backup::{expire, scrub, verify};
 use understudy_backup::repository::Repository;
 use understudy_types::{Lsn, WatchExt};
 
@@ -59,6 +59,6 @@ pub async fn expire(
     repository: &Repository,
     request: v1::ExpireBackupsRequest,
 ) -> anyhow::Result<v1::ExpireBackupsResponse> {
-    inventory::check_before_expiry(repository, super::CHECK_BYTES).await?;
+    scrub::check_before_expiry(repository, super::CHECK_BYTES).await?;
     Ok(expired_backups(expire::expire(repository, std::slice::from_ref(repository), expiry_rule(request)).await?))
 }

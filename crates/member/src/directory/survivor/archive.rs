@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use understudy_backup::archive::ArchivePlace;
-use understudy_backup::reading::{ArchivedHistory, archived_after};
+use understudy_backup::reading::{ArchiveError, ArchivedHistory, archived_after};
 use understudy_backup::repository::{Conflict, Repository, RepositoryError};
 use understudy_backup::restore::{REPLAY_RETENTION, Reachable, RestoreError, catch_up};
 use understudy_engine::Engine;
@@ -124,13 +124,13 @@ impl OldArchive {
         let (history, mut found) = (Arc::new(self.timelines()), Vec::new());
         for archive in &self.archives {
             let (until, problem) = archived_after(archive.clone(), Arc::clone(&history), segment_size, end).await;
-            let is_behind = until.is_some() || matches!(problem, Some(RestoreError::Gap { .. }));
+            let is_behind = until.is_some() || matches!(problem, Some(ArchiveError::Gap { .. }));
             found.push((
                 Some(archive),
                 ArchiveGain {
                     until,
                     is_behind,
-                    problem: problem.as_ref().map(RestoreError::without_advice),
+                    problem: problem.as_ref().map(ArchiveError::without_advice),
                     ..ArchiveGain::default()
                 },
             ));

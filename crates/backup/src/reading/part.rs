@@ -1,5 +1,6 @@
 //! One file or WAL segment that backups need, and what is known about it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use understudy_engine::{Clock, SystemClock};
@@ -7,23 +8,25 @@ use understudy_types::{TimelineHistory, run_blocking};
 use understudy_wal::segment::SegmentHeader;
 
 use crate::archive::{BadSegment, Segment, WalSource, check_records};
-use crate::repository::{BackupManifest, Repository, RepositoryError};
+use crate::repository::checks::Fingerprint;
+use crate::repository::{BackupManifest, Listed, Repository, RepositoryError};
 use crate::seed::manifest::Digest;
 
-pub(super) struct Part {
+pub(crate) struct Part {
     /// It holds the part.
     pub repository: Arc<Repository>,
     /// A digest, or the name of a segment file.
     pub name: String,
     pub kind: Kind,
     pub state: State,
-    /// As stored.
-    pub bytes: u64,
+    pub stored: Fingerprint,
+    /// As it was written, or last found whole. The default, which no object matches, if that is not known.
+    pub intact: Fingerprint,
     /// When it was written or last read, as Unix time.
     pub seen_us: i64,
 }
 
-pub(super) enum Kind {
+pub(crate) enum Kind {
     File {
         digest: Digest,
         /// Before compression, in bytes.
@@ -38,30 +41,58 @@ pub(super) enum Kind {
 }
 
 /// What the segments of one archive share.
-pub(super) struct NeededWal {
+pub(crate) struct NeededWal {
     pub history: TimelineHistory,
     pub oldest_backup: String,
 }
 
 #[derive(PartialEq, Eq)]
-pub(super) enum State {
+pub(crate) enum State {
     /// Nothing is known against it.
     Present,
     Missing,
     Damaged(String),
-}
-
-impl State {
-    pub fn of(is_stored: bool, is_noted: bool) -> Self {
-        match (is_stored, is_noted) {
-            (false, _) => Self::Missing,
-            (true, true) => Self::Damaged("a check has found so".to_owned()),
-            (true, false) => Self::Present,
-        }
-    }
+    /// It is listed, but cannot be examined.
+    Unreadable(String),
 }
 
 impl Part {
+    /// `noted` are the names of the parts that a check has found damaged.
+    pub(crate) fn new(
+        repository: &Arc<Repository>,
+        name: String,
+        kind: Kind,
+        listed: Option<&Listed>,
+        noted: &BTreeSet<String>,
+    ) -> Self {
+        let state = match listed {
+            None => State::Missing,
+            Some(Listed { fault: Some(why), .. }) => State::Unreadable(why.clone()),
+            Some(_) if noted.contains(&name) => State::Damaged("a check has found so".to_owned()),
+            Some(_) => State::Present,
+        };
+        let stored = listed.map(Fingerprint::of).unwrap_or_default();
+        let seen_us = listed.map_or(0, |listed| listed.modified_us);
+        Self { repository: Arc::clone(repository), name, kind, state, stored, intact: Fingerprint::default(), seen_us }
+    }
+
+    /// Whether it is a file that must be read before a backup reuses it.
+    pub fn has_changed(&self) -> bool {
+        matches!(self.kind, Kind::File { .. }) && self.state == State::Present && self.intact != self.stored
+    }
+
+    /// The error that reading it is known to give.
+    pub fn error(&self) -> Option<RepositoryError> {
+        match &self.state {
+            State::Present => None,
+            State::Missing => Some(RepositoryError::Missing { object: self.object() }),
+            State::Damaged(why) => Some(RepositoryError::Damaged { object: self.object(), reason: why.clone() }),
+            State::Unreadable(why) => {
+                Some(RepositoryError::Store { action: "read", object: self.object(), reason: why.clone() })
+            }
+        }
+    }
+
     /// Its name in the record of a check of `backups`. In mode `always`, several archives have the same segment.
     pub fn key(&self, backups: &Repository) -> String {
         format!("{}/{}", self.repository.url().strip_prefix(backups.url()).unwrap_or_default(), self.name)
@@ -80,12 +111,10 @@ impl Part {
 
     pub fn problem(&self) -> Option<String> {
         let what = match (&self.state, &self.kind) {
-            (State::Present, _) => return None,
-            (State::Damaged(reason), _) => format!("{} is damaged: {reason}", self.object()),
-            (State::Missing, Kind::File { .. }) => format!("{} does not exist", self.object()),
             (State::Missing, Kind::Segment { .. }) => {
                 format!("WAL segment {} is missing in {}", self.name, self.repository.url())
             }
+            _ => self.error()?.to_string(),
         };
         Some(match &self.kind {
             Kind::File { by, .. } => format!("{what}; needed by {}", by.join(", ")),
@@ -97,7 +126,7 @@ impl Part {
 
     /// Reads the part, and notes a change in the repository. After an error, nothing new is known.
     pub async fn check(&mut self, now_us: i64) -> Result<(), RepositoryError> {
-        if self.state == State::Missing {
+        if matches!(self.state, State::Missing | State::Unreadable(_)) {
             return Ok(());
         }
         let was_whole = self.state == State::Present;
@@ -108,6 +137,8 @@ impl Part {
             Err(error) => return Err(error),
         };
         self.seen_us = now_us;
+        // A damaged file is not reused even if its note cannot be stored.
+        self.intact = if self.state == State::Present { self.stored } else { Fingerprint::default() };
 
         // Whoever verifies may have only the right to read.
         match &mut self.state {
@@ -117,7 +148,7 @@ impl Part {
                 }
             }
             State::Present if !was_whole => drop(self.repository.forget_damage(&self.name).await),
-            State::Present | State::Missing | State::Damaged(_) => {}
+            State::Present | State::Missing | State::Damaged(_) | State::Unreadable(_) => {}
         }
         Ok(())
     }

@@ -1,0 +1,71 @@
+//! Collects the WAL of `--restore-command`.
+//!
+//! The restore reads all WAL from the repository, so what the command returns is stored there first. A repetition asks only
+//! for what is still missing.
+
+use std::cell::Cell;
+use std::path::Path;
+
+use understudy_types::Lsn;
+use understudy_wal::segment::segment_file_name_at;
+
+use super::Request;
+use super::error::RestoreError;
+use crate::reading::command::{Absent, RestoreCommand};
+use crate::reading::{ArchiveError, Index};
+use crate::repository::{Repository, history_file_name};
+
+/// What the command could not deliver.
+#[derive(Default)]
+pub(crate) struct Undelivered {
+    pub absent: Absent,
+    /// The first damaged segment. It matters only if the target lies after it.
+    pub damage: Option<RestoreError>,
+}
+
+/// Stores in `repository` what the restore command of `request` has, as far as the request may need it. `continued`
+/// is where an earlier restore began, or paused.
+pub(crate) async fn fetch_wal(
+    repository: &Repository,
+    request: &Request,
+    command: &str,
+    data_dir: &Path,
+    continued: Option<Lsn>,
+    on_progress: impl Fn(u64),
+) -> Result<Undelivered, RestoreError> {
+    let index = Index::for_restore(repository, None, &[]).await?;
+    let oldest = index.oldest();
+    let history = index.wal().along(&oldest.history)?.history;
+    let oldest = segment_file_name_at(&history, oldest.at.lsn, oldest.segment_size);
+    let command = RestoreCommand::new(command, &request.absent_codes, data_dir, oldest, None);
+    let histories = command.histories(index.wal().latest(), true).await?;
+    for history in &histories.found {
+        repository.put_history(history).await?;
+    }
+    let missing = histories.missing.map(|answer| {
+        let hint = "without --restore-command, only what the repository has is restored";
+        command.failed(&history_file_name(index.wal().latest()), format!("{answer}; {hint}"))
+    });
+
+    let index = Index::for_restore(repository, None, &[]).await?;
+    let (mut parts, archive) = index.needed_wal(request).await?;
+    let first = parts.first().map(|part| part.start);
+    parts.extend(continued.zip(first).map(|(from, until)| from..until));
+    let (fetched, mut found, mut damage) = (Cell::new(0), 0, None);
+    for part in parts {
+        let on_segment = || {
+            fetched.set(fetched.get() + archive.segment_size.get());
+            on_progress(fetched.get());
+        };
+        match archive.complete(part, &command, on_segment).await {
+            Ok(count) => found += count,
+            Err(error @ ArchiveError::DamagedSegment { .. }) if request.target.is_searched() => {
+                damage.get_or_insert(RestoreError::from(error));
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    // Otherwise a command that never works would look like an archive without WAL.
+    missing.filter(|_| found == 0 && damage.is_none()).map_or(Ok(()), Err)?;
+    Ok(Undelivered { absent: command.into_absent(), damage })
+}
