@@ -30,9 +30,12 @@ use understudy_rules::members::sources::doubts_new_backup;
 use understudy_rules::settings::Settings;
 use understudy_types::{Backoff, ClusterVersion, Feature, NodeName, TimelineId, WatchExt};
 
+use self::expiry::{Expiry, made_since_schedule};
 use super::archives;
 use super::keeper::{Keeper, News};
 use crate::status::member_statuses;
+
+mod expiry;
 
 /// How often the primary reads the list of backups.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -46,7 +49,7 @@ const LABEL: &str = "scheduled";
 pub struct BackupState {
     /// When the newest backup started.
     pub newest: Option<DateTime<Utc>>,
-    /// Scheduled backups that failed since the last success.
+    /// Scheduled backups and expiries that failed since the last success.
     pub failures: u64,
 }
 
@@ -64,6 +67,7 @@ pub async fn make_scheduled_backups(
         problems: node.problems.clone(),
         keeper: Keeper::new(node.server_facts.clone()),
         repair: (Instant::now(), BACKOFF),
+        expiry: Expiry::Unknown,
         checked_on: None,
         state,
         next_at: Instant::now(),
@@ -84,6 +88,7 @@ struct Scheduler {
     keeper: Keeper,
     /// The earliest time of the next backup that replaces a bad one, and the pause after it. A repository may spoil each one.
     repair: (Instant, Backoff),
+    expiry: Expiry,
     /// The timeline on which the repository was compared with the history. From then on, the archiver does that.
     checked_on: Option<TimelineId>,
     state: watch::Sender<BackupState>,
@@ -103,10 +108,12 @@ impl Scheduler {
                 self.state.send_replace(BackupState::default());
                 self.problems.clear(Task::Repository);
                 self.keeper.forget();
+                self.expiry = Expiry::Unknown;
             }
             let Ok(view) = views.wait_for(is_primary).await.map(|view| Arc::clone(&view)) else { return };
             if view.cluster.settings.archive_url != settings.archive_url {
                 self.keeper.forget();
+                self.expiry = Expiry::Unknown;
             }
             let news = News::of(&view);
             if let Err(why) = self.check(&view).await {
@@ -119,15 +126,19 @@ impl Scheduler {
             settings.clone_from(&view.cluster.settings);
             let now = Instant::now();
             let verify_interval = Duration::from_millis(settings.verify_interval_ms);
-            let sooner = [self.next_at, self.repair.0, now + verify_interval].into_iter().filter(|at| *at > now);
+            let sooner = [self.next_at, self.repair.0, now + verify_interval]
+                .into_iter()
+                .chain(self.expiry.retry_at())
+                .filter(|at| *at > now);
             tokio::select! {
                 () = sleep_until(sooner.fold(now + CHECK_INTERVAL, Instant::min)) => {}
-                () = self.keeper.wait(self.views.clone(), news) => {}
+                () = self.keeper.wait(self.views.clone(), news) => self.expiry.hasten(),
                 changed = views.wait_for(|view| view.cluster.settings != settings || view.primary_of.is_none() || is_failing(view) != was_failing) => {
                     if changed.is_err() {
                         return;
                     }
                     (self.next_at, self.backoff, self.checked_on) = (Instant::now(), BACKOFF, None);
+                    self.expiry.hasten();
                 }
             }
         }
@@ -156,9 +167,10 @@ impl Scheduler {
         }
         self.back_up_if_needed(view, &repository, newest).await?;
         (self.next_at, self.backoff) = (Instant::now(), BACKOFF);
-        match looked {
-            Ok(()) => self.problems.clear(Task::Repository),
-            Err(error) => self.problems.set(Task::Repository, text(error)),
+        self.expire_if_due().await;
+        match self.expiry.problem().or(looked.err().map(text)) {
+            None => self.problems.clear(Task::Repository),
+            Some(why) => self.problems.set(Task::Repository, why),
         }
         Ok(())
     }
@@ -238,31 +250,60 @@ impl Scheduler {
         let Some(view) = self.view_of_primary().await else { return Ok(()) };
         let created = self.create(&backup_sources(&view, backups.last().map(|backup| &backup.node))).await;
         created.map_err(|why| format!("the scheduled backup has failed: {why}"))?;
-        self.remove_old().await.map_err(|why| format!("old backups cannot be removed: {why}"))
+        self.expiry = Expiry::Due;
+        Ok(())
+    }
+
+    async fn expire_if_due(&mut self) {
+        if self.expiry.is_due()
+            && let Some(view) = self.view_of_primary().await
+        {
+            match Box::pin(self.remove_old(&view)).await {
+                Ok(()) => {
+                    if matches!(self.expiry, Expiry::Failed { .. }) {
+                        self.state.send_modify(|state| state.failures = 0);
+                    }
+                    self.expiry = Expiry::Done;
+                }
+                Err(why) => {
+                    self.state.send_modify(|state| state.failures += 1);
+                    self.expiry.fail(why);
+                }
+            }
+        }
     }
 
     /// Removes old backups, as the present settings say. Without a schedule, operators do that.
-    async fn remove_old(&self) -> Result<(), String> {
-        let Some(view) = self.view_of_primary().await else { return Ok(()) };
+    async fn remove_old(&self, view: &NodeView) -> Result<(), String> {
         let settings = &view.cluster.settings;
-        if settings.backup_schedule.is_empty() || settings.archive_url.is_empty() {
-            return Ok(());
-        }
+        let schedule = settings.backup_schedule.parse::<Schedule>().ok();
+        let Some(schedule) = schedule.filter(|_| !settings.archive_url.is_empty()) else { return Ok(()) };
         let repository = view.repository().map_err(text)?;
+
+        let mut keep = usize::try_from(settings.backup_keep).ok().filter(|keep| *keep > 0);
+        if !matches!(self.expiry, Expiry::Due) {
+            let backups = repository.manifests().await.map_err(text)?.readable;
+            keep = keep.map(|keep| keep.saturating_add(made_since_schedule(&backups, &schedule)));
+            if matches!(self.expiry, Expiry::Unknown) && keep.is_none_or(|keep| backups.len() <= keep) {
+                return Ok(());
+            }
+        }
+
         // A verification may have ended during the backup.
         repository.note_doubts(&view.cluster.backup_doubts).await.map_err(text)?;
-        let keep = usize::try_from(settings.backup_keep).ok().filter(|keep| *keep > 0);
-        let expired =
-            expire_along(&repository, &archives(&view), &view.cluster.history, ExpiryRule { keep, older_than: None })
-                .await
-                .map_err(text)?;
+        let rule = ExpiryRule { keep, older_than: None };
+        let expired = expire_along(&repository, &archives(view), &view.cluster.history, rule).await.map_err(text)?;
+        if let Some(why) = expired.unreadable.first() {
+            return Err(format!("no files and no WAL were removed, because {why}"));
+        }
+
         tracing::info!(
             removed = expired.backups.join(","),
             bytes = expired.bytes,
             segments = expired.segments,
             "removed old backups"
         );
-        expired.unreadable.first().map_or(Ok(()), |why| Err(format!("no files and no WAL were removed, because {why}")))
+        Ok(())
     }
 
     /// Tries one member after the other.

@@ -44,6 +44,7 @@ impl Fixture {
             problems: TaskProblems::default(),
             keeper: Keeper::new(watch::Sender::default()),
             repair: (Instant::now(), BACKOFF),
+            expiry: Expiry::Unknown,
             checked_on: None,
             state: watch::Sender::default(),
             next_at: Instant::now(),
@@ -81,8 +82,9 @@ impl Fixture {
     }
 
     /// The number of backups after old ones were removed.
-    async fn left(&self) -> usize {
-        self.scheduler.remove_old().await.unwrap();
+    async fn left(&mut self) -> usize {
+        self.scheduler.expiry = Expiry::Due;
+        self.scheduler.expire_if_due().await;
         self.repository.backups().await.unwrap().readable.len()
     }
 }
@@ -111,7 +113,7 @@ fn manifest(id: &str) -> BackupManifest {
 
 #[tokio::test]
 async fn only_a_confirmed_primary_with_a_schedule_removes_old_backups() {
-    let fixture = Fixture::new().await;
+    let mut fixture = Fixture::new().await;
     assert_eq!(fixture.left().await, 2);
     fixture.confirm().await;
     fixture.set_schedule("");
@@ -131,4 +133,26 @@ async fn only_a_confirmed_primary_makes_backups_even_if_another_one_is_damaged()
         fixture.check().await,
         Err("the scheduled backup has failed: no node with data is reachable".to_owned())
     );
+}
+
+#[tokio::test]
+async fn an_expiry_stays_due_over_a_restart_and_a_failure_but_counts_no_later_backup() {
+    let mut fixture = Fixture::new().await;
+    fixture.confirm().await;
+    for (id, hours) in [("20200103T000000Z", 25), ("20200104T000000Z", 26)] {
+        let backup = BackupManifest { label: LABEL.to_owned(), started_us: hours * 3_600_000_000, ..manifest(id) };
+        fixture.repository.put_manifest(&backup).await.unwrap();
+    }
+    let obstacle = fixture.dir.path().join(SYSTEM.to_string()).join("holds");
+    std::fs::write(&obstacle, "").unwrap();
+    for _ in 0..2 {
+        fixture.scheduler.expire_if_due().await;
+        assert!(fixture.scheduler.expiry.problem().unwrap().contains("holds"));
+    }
+
+    std::fs::remove_file(obstacle).unwrap();
+    fixture.scheduler.expiry.hasten();
+    fixture.scheduler.expire_if_due().await;
+    assert_eq!(fixture.scheduler.expiry.problem(), None);
+    assert_eq!(fixture.repository.manifest_names().await.unwrap(), ["20200103T000000Z.json", "20200104T000000Z.json"]);
 }
