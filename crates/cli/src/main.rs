@@ -22,6 +22,7 @@ mod version;
 
 use anyhow::Context as _;
 use clap::CommandFactory;
+use understudy_backup::ownership::DataDirGuard;
 use understudy_client::{CallError, ClientError};
 use understudy_server::config::ConfigErrors;
 use understudy_telemetry::{handle, log};
@@ -47,7 +48,9 @@ fn main() {
         Exit::Failed.now()
     });
     let timeout = Timeout::of(&cli);
+    let data_dir = written_data_dir(&cli.command).map(DataDirGuard::new);
     let outcome = runtime.block_on(timeout.limit(Box::pin(run(cli, &timeout))));
+    drop(data_dir);
     match &outcome {
         // Its lines are escaped already.
         Err(error) if error.is::<ConfigErrors>() => log::print_last(&format!("error: {error}\n")),
@@ -62,6 +65,19 @@ fn main() {
         log::flush();
     }
     outcome.unwrap_or_else(|error| Exit::of(&error)).now()
+}
+
+/// The data directory in which a command may create files for a server.
+fn written_data_dir(command: &Command) -> Option<&std::path::Path> {
+    if let Command::Restore(args) = command {
+        args.data_dir.as_deref()
+    } else if let Command::Recover(args) = command {
+        Some(&args.data_dir)
+    } else if let Command::Dump(args) = command {
+        args.data_dir.as_deref()
+    } else {
+        None
+    }
 }
 
 async fn traced<T>(name: &'static str, command: impl Future<Output = T>) -> T {
