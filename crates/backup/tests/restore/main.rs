@@ -9,6 +9,7 @@ mod damaged;
 mod exact;
 mod killed;
 mod outcome;
+mod random_damage;
 mod received;
 mod recovery;
 mod refused;
