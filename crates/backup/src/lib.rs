@@ -8,6 +8,7 @@
 //! | [`own_history`] | keeps two histories of a cluster out of one repository |
 //! | [`new_cluster`] | turns restored data into that of a new cluster |
 //! | [`lock`] | locks a data directory for a command |
+//! | [`ownership`] | keeps a command under `sudo` from locking a server out |
 //! | [`private`] | files that only their owner may read |
 //! | [`repository`] | stores archived WAL and base backups in a directory or a bucket, if wanted encrypted |
 //! | [`reading`] | finds and reads the backups, timelines and WAL in a repository |
@@ -26,6 +27,7 @@ pub mod follow;
 pub mod lock;
 pub mod new_cluster;
 pub mod own_history;
+pub mod ownership;
 pub mod private;
 pub mod reading;
 pub mod repository;

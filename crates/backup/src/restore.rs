@@ -13,6 +13,7 @@
 //!
 //! A server can open the data after a pause, and can also fetch a backup and follow the archive by itself: [`crate::follow`].
 
+mod collect;
 pub(crate) mod error;
 pub(crate) mod fetch;
 mod finish;
@@ -42,6 +43,7 @@ use understudy_types::text::with_causes;
 use understudy_types::{Lsn, Position, SegmentSize, SystemId, run_blocking};
 use understudy_wal::files::RealFiles;
 
+use self::collect::{Undelivered, fetch_wal};
 pub use self::error::{Late, Reachable, RestoreError};
 use self::fetch::{fetch_any, find_whole};
 use self::finish::{Replayed, renew};
@@ -56,7 +58,7 @@ pub use self::request::{FollowedTimeline, Request, Then};
 pub use self::target::{Target, time_text};
 use crate::lock::lock;
 use crate::new_cluster::{self, NewCluster};
-use crate::reading::command::{Absent, Undelivered, fetch_wal};
+use crate::reading::command::Absent;
 use crate::repository::Repository;
 use crate::succession::{Claim, Succession, SuccessionError};
 

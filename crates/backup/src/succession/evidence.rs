@@ -245,7 +245,7 @@ async fn heir_of(repository: &Repository, rival: SystemId) -> (Kind, SystemId) {
 
 /// Backups may go on while no WAL is archived.
 async fn further_backup(repository: &Repository, data: &NewCluster) -> Option<String> {
-    let backups = match repository.impatiently(repository.backups()).await {
+    let backups = match repository.impatiently(repository.manifests()).await {
         Ok(backups) => backups.readable,
         Err(error) => return Some(format!("it is not known whether a backup has later commits: {error}")),
     };

@@ -10,6 +10,7 @@ mod exact;
 mod killed;
 mod meanwhile;
 mod outcome;
+mod random_damage;
 mod received;
 mod recovery;
 mod refused;
