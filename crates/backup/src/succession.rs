@@ -202,8 +202,11 @@ impl Succession {
     }
 
     fn learn(&mut self, gathered: &Gathered) -> Result<(), SuccessionError> {
-        if let Some(Claim { old, .. }) = self.claim.take_if(|claim| claim.new != gathered.system_id) {
-            return Err(SuccessionError::Lifted { old });
+        // A claim may have been written although its request has failed.
+        let has_announced = self.claim.is_some() || self.announced_as == Some(gathered.system_id);
+        if has_announced && gathered.findings.iter().any(|(kind, _)| *kind == Kind::Dismissed) {
+            self.claim = None;
+            return Err(SuccessionError::Lifted { old: self.given.system_id() });
         }
         if gathered.has_claim {
             self.note_claim(gathered.system_id);

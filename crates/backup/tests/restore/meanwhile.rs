@@ -112,8 +112,11 @@ async fn after_a_lifted_fence_only_a_new_command_fences_again() {
         assert!(is_fenced().await);
         cluster.repository.note_successor(claim.new, Standing::Dismissed).await.unwrap();
     };
-    let first = restore_around(&automatic, dir.path(), |phase| matches!(phase, Phase::Claimed(_)), unfence).await;
-    assert!(first.unwrap_err().to_string().contains("lifted the fence"));
+    for request in [&automatic, &replacement(&cluster, Way::Restore)] {
+        let outcome = restore_around(request, dir.path(), |phase| matches!(phase, Phase::Claimed(_)), &unfence).await;
+        let error = outcome.unwrap_err().to_string();
+        assert!(error.contains("lifted the fence"), "{error}");
+    }
     let retry = restore(&automatic, Then::Promote, dir.path(), &progress).await;
     assert!(retry.unwrap_err().to_string().contains("dismissed the earlier attempt"));
     assert!(!is_fenced().await);
