@@ -8,9 +8,10 @@ use tokio_util::sync::CancellationToken;
 use understudy_engine::Engine;
 use understudy_types::{Lsn, TimelineHistory, TimelineId, run_blocking};
 
-use super::archive::{Archive, Chunk, Stretch};
 use super::error::RestoreError;
 use super::target::Limit;
+use crate::reading::ArchiveError;
+use crate::reading::archive::{Archive, Chunk, Stretch};
 use crate::repository::Repository;
 
 /// WAL that the engine takes at once, in bytes, unless a single record is larger.
@@ -32,7 +33,7 @@ struct Selected {
     is_complete: bool,
 }
 
-fn select(chunk: &Chunk, limit: Limit) -> Result<Selected, RestoreError> {
+fn select(chunk: &Chunk, limit: Limit) -> Result<Selected, ArchiveError> {
     let (mut pieces, mut start, mut at) = (Vec::new(), chunk.start, chunk.start);
     let offset = |lsn: Lsn| usize::try_from(lsn.saturating_since(chunk.start)).expect("within a segment");
     let mut timeline = TimelineId::NONE;
@@ -66,7 +67,7 @@ fn select(chunk: &Chunk, limit: Limit) -> Result<Selected, RestoreError> {
 /// Replays `stretch`, which begins at the end of the engine's WAL, up to `limit`. Returns whether a record after the limit
 /// was found, so that nothing before it can be missing. Calls `on_progress` with the applied position. Ends early after
 /// `stop`; the engine then receives nothing more.
-pub(super) async fn replay(
+pub(crate) async fn replay(
     engine: &Engine,
     archive: &Archive,
     stretch: Stretch,
@@ -91,7 +92,7 @@ pub(super) async fn replay(
 }
 
 /// Passes all of `chunk`, which begins at the end of the engine's WAL, to the engine. Some of it may not be applied yet.
-pub(super) async fn replay_chunk(
+pub(crate) async fn replay_chunk(
     engine: &Engine,
     history: Arc<TimelineHistory>,
     chunk: Chunk,
@@ -121,7 +122,7 @@ async fn receive(
 }
 
 /// Applies all WAL that the engine has, and returns the applied position.
-pub(super) async fn apply_all(engine: &Engine) -> Result<Lsn, RestoreError> {
+pub(crate) async fn apply_all(engine: &Engine) -> Result<Lsn, RestoreError> {
     let end = engine.wal().end().lsn;
     engine.advance_safe(end);
     wait_applied(engine, end).await
@@ -150,7 +151,7 @@ async fn wait_applied(engine: &Engine, lsn: Lsn) -> Result<Lsn, RestoreError> {
 }
 
 /// The archive along `history`. It is an error if the WAL of `engine` has left that history.
-pub(super) fn continuation(
+pub(crate) fn continuation(
     engine: &Engine,
     repository: Repository,
     history: Arc<TimelineHistory>,
@@ -161,7 +162,7 @@ pub(super) fn continuation(
         return Err(RestoreError::Diverged { timeline, switch, end: end.lsn });
     }
     let segment_size = engine.wal().segment_size();
-    Ok(Archive { repository, segment_size, history: Arc::clone(&history), all: history, received: None })
+    Ok(Archive::along(repository, segment_size, history))
 }
 
 /// Replays everything that `repository` has after the WAL of `engine`, along `history`. Ends early after `stop`.
@@ -175,5 +176,5 @@ pub async fn catch_up(
     let Some(stretch) = stop.run_until_cancelled(archive.locate(end.lsn)).await.transpose()? else { return Ok(()) };
     let missing = stretch.missing.clone();
     replay(engine, &archive, stretch, Limit::NONE, stop, |_| {}).await?;
-    missing.map_or(Ok(()), |segment| Err(RestoreError::Gap { segment }))
+    missing.map_or(Ok(()), |segment| Err(ArchiveError::Gap { segment }.into()))
 }

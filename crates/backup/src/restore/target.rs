@@ -2,10 +2,11 @@
 
 use std::fmt;
 
-use chrono::{DateTime, SecondsFormat};
 use serde::{Deserialize, Serialize};
 use understudy_types::{Lsn, RequestId, RestorePointName};
 use understudy_wal::{DecodedRecord, Record};
+
+pub use crate::reading::time_text;
 
 /// The last commit that is restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +27,7 @@ pub enum Target {
 
 impl Target {
     /// Whether only the WAL shows where it is.
-    pub(super) fn is_searched(&self) -> bool {
+    pub(crate) fn is_searched(&self) -> bool {
         matches!(self, Self::Time(_) | Self::Name(_) | Self::RequestId(_))
     }
 }
@@ -46,7 +47,7 @@ impl fmt::Display for Target {
 
 /// Selects the records that are restored: a prefix of the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Limit {
+pub(crate) struct Limit {
     /// The highest position of a record.
     pub lsn: Lsn,
     /// The latest time of a record. Only in the journal of a restore that an earlier version has begun.
@@ -68,7 +69,7 @@ impl Limit {
 
 /// A record that can only be found by reading the WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(crate) enum Wanted {
     RestorePoint(RestorePointName),
     Commit(RequestId),
 }
@@ -81,10 +82,4 @@ impl Wanted {
             (Self::RestorePoint(_) | Self::Commit(_), _) => false,
         }
     }
-}
-
-/// The time in UTC, as `--to-time` accepts it.
-pub fn time_text(unix_us: i64) -> String {
-    let time = DateTime::from_timestamp_micros(unix_us);
-    time.map_or_else(|| format!("{unix_us} µs"), |time| time.to_rfc3339_opts(SecondsFormat::Micros, true))
 }

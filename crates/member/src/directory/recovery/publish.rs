@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use understudy_backup::follow::recovery::Recovery;
+use understudy_backup::follow::source::{Source, SourceWatch};
 use understudy_backup::repository::Repository;
 use understudy_backup::repository::fate::SEEN_INTERVAL;
 use understudy_backup::repository::poll::Poll;
 use understudy_backup::repository::successor::Successor;
-use understudy_backup::restore::recovery::Recovery;
-use understudy_backup::restore::source::{Source, SourceWatch};
+use understudy_backup::succession::Claim;
 use understudy_engine::Engine;
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{HealthReport, NodeReport, WalReport};
@@ -47,6 +48,14 @@ impl NodeHandles {
         self.change_view(|view| {
             if let Some(state) = &mut view.recovery {
                 state.problem = problem;
+            }
+        });
+    }
+
+    pub(super) fn show_claim(&self, claim: Option<Claim>) {
+        self.change_view(|view| {
+            if let Some(state) = &mut view.recovery {
+                state.claim = claim;
             }
         });
     }
