@@ -323,3 +323,17 @@ impl TxnResult {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_range_before_the_first_key_is_not_taken_for_an_empty_key() {
+        let check = |step| Txn { then: vec![step], ..Txn::default() }.check();
+        let keys = KeyRange { start: Bytes::new(), end: Some(Bytes::from_static(&[0])) };
+
+        assert!(check(Step::DeleteRange { keys, limit: None, previous: false }).is_ok());
+        assert!(check(Step::Get { key: Bytes::new() }).is_err());
+    }
+}

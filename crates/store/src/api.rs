@@ -104,10 +104,10 @@ impl KeyRange {
         Self { end: Some([&key[..], &[0]].concat().into()), start: key }
     }
 
-    /// The key, if the range can contain no other.
+    /// The key, if the range can contain no other. No key is empty, so the range before the key 0x00 has none.
     pub fn as_single(&self) -> Option<&Bytes> {
         let is_single = self.end.as_ref()?.strip_suffix(&[0])? == self.start;
-        is_single.then_some(&self.start)
+        (is_single && !self.start.is_empty()).then_some(&self.start)
     }
 
     pub fn is_empty(&self) -> bool {
