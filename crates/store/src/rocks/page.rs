@@ -98,7 +98,11 @@ impl Reader<'_> {
         if let Some((log, until)) = deletions {
             let keys = log.after(self.deleted_until)?.map(|deletion| deletion.key);
             let keys = keys.filter(|key| *self.rest.start <= **key && **key < *self.rest.end);
-            self.deleted_later.extend(keys.map(Bytes::copy_from_slice));
+            let keys = Vec::from_iter(keys.take(span.sorted_deletions_max() + 1));
+            if keys.len() > span.sorted_deletions_max() {
+                return None;
+            }
+            self.deleted_later.extend(keys.into_iter().map(Bytes::copy_from_slice));
             self.deleted_until = until;
         }
         Some(span)

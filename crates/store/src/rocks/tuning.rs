@@ -224,6 +224,10 @@ pub(super) const SPAN_KEYS_MIN: usize = 8;
 /// A lookup and a new iterator cost about as much as stepping over this many keys.
 pub(super) const LOOKUP_COST_KEYS: usize = 8;
 pub(super) const ITERATOR_COST_KEYS: usize = 32;
+/// A reader sorts this many later deletions for any span, because a span only estimates the steps that it saves.
+pub(super) const SORTED_DELETIONS_MIN: usize = 256;
+/// Copying this many deletions, and skipping them, costs about as much as sorting one.
+pub(super) const COPIED_DELETIONS_PER_SORTED: usize = 16;
 /// The spans that the search for the end of a gap, and one eviction, pass while they hold the lock.
 pub(super) const GAP_SPANS_MAX: usize = 16;
 pub(super) const SECOND_CHANCES_MAX: usize = 64;

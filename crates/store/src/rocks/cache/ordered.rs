@@ -39,8 +39,8 @@ use crate::rocks::cache::bloom::Bits;
 use crate::rocks::cache::key_log::KeyLog;
 use crate::rocks::encoding::Version;
 use crate::rocks::tuning::{
-    GAP_SPANS_MAX, ITERATOR_COST_KEYS, KEY_LOG_BYTES_MAX, ORDERED_LOG_SHARE, RECENT_SCANS_MAX, SECOND_CHANCES_MAX,
-    SHORT_SCAN_ENTRIES_MAX, SPAN_ENTRIES_MAX, SPAN_KEYS_MIN, UNREAD_WRITES_MAX,
+    COPIED_DELETIONS_PER_SORTED, GAP_SPANS_MAX, ITERATOR_COST_KEYS, KEY_LOG_BYTES_MAX, ORDERED_LOG_SHARE,
+    RECENT_SCANS_MAX, SECOND_CHANCES_MAX, SHORT_SCAN_ENTRIES_MAX, SPAN_ENTRIES_MAX, SPAN_KEYS_MIN, UNREAD_WRITES_MAX,
 };
 
 #[derive(Debug, Default)]
@@ -141,7 +141,7 @@ impl OrderedCache {
     }
 
     /// The span ahead of the bound `from`, for a reader that knows the deletions after its LSN up to `known_until`. `None` also if
-    /// the reader is more than `deletions_max` behind, or ahead of the applier.
+    /// the reader is ahead of the applier, or further behind than `deletions_max` or than the span is worth.
     pub(crate) fn find(
         &mut self,
         from: &[u8],
@@ -159,6 +159,7 @@ impl OrderedCache {
 
         let mut deletions = None;
         if known_until < span.since {
+            let deletions_max = deletions_max.min(COPIED_DELETIONS_PER_SORTED * span.sorted_deletions_max());
             deletions = Some((self.deletions.copy_after(known_until, deletions_max)?, self.noted));
         }
         Some(FoundSpan { span, deletions })

@@ -7,7 +7,7 @@ use understudy_types::Lsn;
 
 use crate::key;
 use crate::rocks::encoding::Version;
-use crate::rocks::tuning::ORDERED_ENTRY_BYTES_MAX;
+use crate::rocks::tuning::{ORDERED_ENTRY_BYTES_MAX, SORTED_DELETIONS_MIN};
 
 /// The structures, the spare room of their collections, and the headers of their allocations.
 const SPAN_OVERHEAD_BYTES: usize = 400;
@@ -68,6 +68,11 @@ impl Span {
     /// Those that an iterator would step over.
     pub(crate) fn keys(&self) -> usize {
         self.len() + self.deleted_keys
+    }
+
+    /// An iterator is cheaper for a reader that would have to sort more later deletions than these.
+    pub(crate) fn sorted_deletions_max(&self) -> usize {
+        SORTED_DELETIONS_MIN + self.keys() / 2
     }
 
     pub(crate) fn entries_in(&self, range: &Range<Bytes>) -> &[Entry] {

@@ -108,3 +108,18 @@ fn a_bulk_load_into_a_span_evicts_nothing_and_a_full_cache_keeps_what_is_read() 
         assert!(cache.lock().bytes() <= BYTES_MAX);
     }
 }
+
+#[test]
+fn many_later_deletions_are_copied_only_for_a_span_that_saves_many_steps() {
+    let cache = Mutex::new(OrderedCache::new(16 << 20, Lsn::new(10)));
+    filler(&cache, "a", &[(PUT, "b", 5), (PUT, "c", 5)]).close(|| before("d"));
+    filler(&cache, "m", &[]).close(|| before("n"));
+    write(&cache, TAG_DELETION, "b", 11);
+    for lsn in 12..6_000 {
+        write(&cache, TAG_DELETION, &format!("m{lsn}"), lsn);
+    }
+
+    assert_eq!(read(&cache, "a", 10), None);
+    assert_eq!(read(&cache, "a", 11).unwrap(), "c");
+    assert!(read(&cache, "m", 10).is_some());
+}
