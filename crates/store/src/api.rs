@@ -325,6 +325,11 @@ pub trait Store: Send + Sync + 'static {
         None
     }
 
+    /// Like [`Store::key_count`], as of a recent LSN.
+    fn key_count_at(&self, _at: Lsn) -> Option<u64> {
+        None
+    }
+
     /// `None` if the store has no statistics, or cannot read them. May wait for a lock of RocksDB.
     fn stats(&self) -> Option<StoreStats> {
         None

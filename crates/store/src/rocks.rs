@@ -328,7 +328,12 @@ impl Store for RocksStore {
     }
 
     fn key_count(&self) -> Option<u64> {
-        self.shared.stretches().total()
+        let stretches = self.shared.stretches();
+        stretches.total(stretches.noted)
+    }
+
+    fn key_count_at(&self, at: Lsn) -> Option<u64> {
+        self.shared.stretches().total(at)
     }
 
     fn stats(&self) -> Option<StoreStats> {

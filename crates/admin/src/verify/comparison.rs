@@ -84,6 +84,29 @@ impl Differences {
     }
 }
 
+/// What a replica has answered for one range.
+#[derive(Default)]
+struct Summary {
+    sum: u128,
+    keys: u64,
+    counted_keys: Option<u64>,
+}
+
+impl Summary {
+    fn with_page(self, page: &DigestResponse) -> Result<Self, String> {
+        let sum = page.sum[..].try_into().map(u128::from_le_bytes).map_err(|_| "sends a malformed digest")?;
+        let counted_keys = self.counted_keys.or(page.counted_keys);
+        Ok(Self { sum: self.sum ^ sum, keys: self.keys + page.keys, counted_keys })
+    }
+}
+
+/// The users' keys of one replica: as its applier has counted them, and as they were read so far.
+pub(super) struct KeyCount {
+    at: Position,
+    pub counted: u64,
+    pub read: u64,
+}
+
 pub(super) struct Comparison<R> {
     primary: (NodeId, R),
     others: BTreeMap<NodeId, R>,
@@ -96,6 +119,7 @@ pub(super) struct Comparison<R> {
     pub bytes: u64,
     pub skipped: BTreeMap<NodeId, String>,
     pub differences: Differences,
+    counts: BTreeMap<NodeId, KeyCount>,
 }
 
 impl<R: Replica> Comparison<R> {
@@ -110,6 +134,7 @@ impl<R: Replica> Comparison<R> {
             bytes: 0,
             skipped: BTreeMap::new(),
             differences: Differences::default(),
+            counts: BTreeMap::new(),
         }
     }
 
@@ -120,6 +145,11 @@ impl<R: Replica> Comparison<R> {
     /// The replicas that have answered every request.
     pub fn compared(&self) -> BTreeSet<NodeId> {
         self.others.keys().copied().chain([self.primary.0]).collect()
+    }
+
+    /// For a comparison that is done.
+    pub fn wrong_counts(&self) -> impl Iterator<Item = (&NodeId, &KeyCount)> {
+        self.counts.iter().filter(|(node, count)| count.counted != count.read && !self.skipped.contains_key(node))
     }
 
     /// Skips a replica whose data was replaced, if it has differed from another one. The report still lists those keys.
@@ -143,18 +173,24 @@ impl<R: Replica> Comparison<R> {
             Some((position, page)) if position == at => page,
             Some(_) | None => self.primary.1.page(request.clone()).await?,
         };
-        let own_sum = sum_in(&own)?;
+        let own_summary = Summary::default().with_page(&own)?;
         request.end = own.next.clone();
 
-        let asked: Vec<_> = self.others.values_mut().map(|replica| sum_of(replica, request.clone())).collect();
+        let asked: Vec<_> = self.others.values_mut().map(|replica| summary_of(replica, request.clone())).collect();
         let read_ahead = async {
             let next = DigestRequest { start: own.next.clone()?, end: None, ..request.clone() };
             Some(self.primary.1.page(next).await)
         };
-        let (sums, ahead) = join(join_all(asked), read_ahead).await;
+        let (summaries, ahead) = join(join_all(asked), read_ahead).await;
         self.ahead = ahead.transpose()?.map(|page| (at, page));
 
-        if self.keep_answering(sums).values().any(|sum| *sum != own_sum) {
+        let summaries = self.keep_answering(summaries);
+        self.count_keys(self.primary.0, &own_summary, at);
+        for (node, summary) in &summaries {
+            self.count_keys(*node, summary, at);
+        }
+
+        if summaries.values().any(|summary| summary.sum != own_summary.sum) {
             self.compare_keys(DigestRequest { list: true, ..request }).await?;
         } else if own.keys > 0 {
             self.differences.is_adjacent = false;
@@ -167,6 +203,15 @@ impl<R: Replica> Comparison<R> {
             None => system.then(|| (false, Bytes::new())),
         };
         Ok(())
+    }
+
+    /// Keys that were read at several positions have no number to be compared with.
+    fn count_keys(&mut self, node: NodeId, summary: &Summary, at: Position) {
+        let earlier = self.counts.remove(&node).filter(|count| count.at == at);
+        let first = summary.counted_keys.map(|counted| KeyCount { at, counted, read: 0 });
+        if let Some(count) = earlier.or(first) {
+            self.counts.insert(node, KeyCount { read: count.read + summary.keys, ..count });
+        }
     }
 
     async fn compare_keys(&mut self, mut request: DigestRequest) -> Result<(), String> {
@@ -213,18 +258,14 @@ impl<R: Replica> Comparison<R> {
     }
 }
 
-async fn sum_of(replica: &mut impl Replica, mut request: DigestRequest) -> Result<u128, String> {
-    let mut sum = 0;
+async fn summary_of(replica: &mut impl Replica, mut request: DigestRequest) -> Result<Summary, String> {
+    let mut summary = Summary::default();
     loop {
         let page = replica.page(request.clone()).await?;
-        sum ^= sum_in(&page)?;
-        let Some(next) = page.next else { return Ok(sum) };
+        summary = summary.with_page(&page)?;
+        let Some(next) = page.next else { return Ok(summary) };
         request.start = next;
     }
-}
-
-fn sum_in(page: &DigestResponse) -> Result<u128, String> {
-    page.sum[..].try_into().map(u128::from_le_bytes).map_err(|_| "sends a malformed digest".to_owned())
 }
 
 #[cfg(test)]

@@ -40,17 +40,27 @@ pub(super) async fn read_own(node: &NodeHandles, request: DigestRequest) -> Resu
         return Err(RpcError::not_ready(OPERATION, &format!("it is at {}, not at {at}", visible.get())));
     }
 
+    let is_first_of_users = !request.system && request.start.is_empty();
+    let counted_keys = if is_first_of_users { engine.store().key_count_at(at.lsn) } else { None };
+
     let space = if request.system { Space::System } else { Space::User };
     let range = KeyRange { start: request.start, end: request.end };
     let page = run_blocking(move || engine.digests(space, range, at.lsn, request.list)).await;
     let page = page.map_err(|error| RpcError::not_ready(OPERATION, &with_causes(&error)))?;
-    Ok(response(page))
+    Ok(DigestResponse { counted_keys, ..response(page) })
 }
 
 pub(super) fn response(page: DigestPage) -> DigestResponse {
     let encode = |digest: u128| Bytes::copy_from_slice(&digest.to_le_bytes());
     let listed = page.digests.into_iter().map(|(key, digest)| KeyDigest { key, digest: encode(digest) }).collect();
-    DigestResponse { sum: encode(page.sum), keys: page.keys, bytes: page.bytes, next: page.next, listed }
+    DigestResponse {
+        sum: encode(page.sum),
+        keys: page.keys,
+        bytes: page.bytes,
+        next: page.next,
+        listed,
+        counted_keys: None,
+    }
 }
 
 /// A member with data, which may be this node.

@@ -111,6 +111,9 @@ impl Run {
         let not_recorded = self.record().await.err().unwrap_or_default();
         let result = self.result();
         let report = self.report(&result, not_recorded);
+        for v1::WrongCount { member, counted_keys, read_keys } in &report.wrong_counts {
+            tracing::error!(member, counted_keys, read_keys, "a count of keys is wrong; run understudy verify");
+        }
         match &report.difference {
             Some(found) => {
                 tracing::error!(problem = %found.problem, advice = %found.advice, "the members have different data")
@@ -208,6 +211,12 @@ impl Run {
             }
         });
 
+        let wrong_counts = self.comparison.wrong_counts().map(|(node, count)| v1::WrongCount {
+            member: state.name_of(*node),
+            counted_keys: count.counted,
+            read_keys: count.read,
+        });
+
         let found = &self.comparison.differences;
         v1::VerifyReport {
             position: Some(result.position.into()),
@@ -217,6 +226,7 @@ impl Run {
             ranges: found.ranges.iter().map(|range| range_message(&state, range)).collect(),
             difference: difference(&state),
             not_recorded,
+            wrong_counts: wrong_counts.collect(),
         }
     }
 }

@@ -79,7 +79,7 @@ pub async fn run(client: &Client, output: Output, args: VerifyArgs) -> anyhow::R
     report(output, &text(&found, &amount_text(keys, bytes), &reads), &json)?;
 
     Ok(match () {
-        () if found.difference.is_some() => Exit::Negative,
+        () if found.difference.is_some() || !found.wrong_counts.is_empty() => Exit::Negative,
         () if found.skipped.iter().any(|member| !member.expected) => Exit::Failed,
         () => Exit::Done,
     })
@@ -120,6 +120,10 @@ fn text(found: &v1::VerifyReport, amount: &str, reads: &str) -> String {
 
     for member in &found.skipped {
         text += &format!("not compared: {} {}\n", member.name, one_line(&member.why));
+    }
+    for v1::WrongCount { member, counted_keys, read_keys } in &found.wrong_counts {
+        text += &format!("{member} counts {}, but has {read_keys}\n", counted(*counted_keys, "key"));
+        text += &format!("  -> if the data of {member} is right, restart that member, which then counts again\n");
     }
     if !found.not_recorded.is_empty() {
         text += &format!("status does not show this result: {}\n", one_line(&found.not_recorded));

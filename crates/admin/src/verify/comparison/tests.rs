@@ -17,11 +17,13 @@ struct Fake {
     data: Data,
     page_keys: usize,
     answers_left: usize,
+    counted_keys: Option<u64>,
 }
 
 impl Replica for Fake {
     async fn page(&mut self, request: DigestRequest) -> Result<DigestResponse, String> {
         self.answers_left = self.answers_left.checked_sub(1).ok_or("is gone")?;
+        let counted_keys = self.counted_keys.filter(|_| !request.system && request.start.is_empty());
         let range = KeyRange { start: request.start, end: request.end };
         let entries =
             self.data.iter().filter(|((system, key), _)| *system == request.system && range.contains(&[*key]));
@@ -36,12 +38,18 @@ impl Replica for Fake {
         let sum = digests.iter().fold(0, |sum, (_, digest)| sum ^ digest);
         let keys = digests.len() as u64;
         let digests = if request.list { digests } else { Vec::new() };
-        Ok(response(DigestPage { sum, keys, digests, bytes: 0, next: entries.next().map(|(key, _)| key) }))
+        let page = DigestPage { sum, keys, digests, bytes: 0, next: entries.next().map(|(key, _)| key) };
+        Ok(DigestResponse { counted_keys, ..response(page) })
     }
 }
 
 fn fake(value: impl Fn(u8) -> Option<u8>) -> Fake {
-    Fake { data: (0..=u8::MAX).map(|key| ((false, key), value(key))).collect(), page_keys: 7, answers_left: usize::MAX }
+    Fake {
+        data: (0..=u8::MAX).map(|key| ((false, key), value(key))).collect(),
+        page_keys: 7,
+        answers_left: usize::MAX,
+        counted_keys: None,
+    }
 }
 
 fn compare(replicas: Vec<Fake>) -> Comparison<Fake> {
@@ -108,6 +116,36 @@ fn a_replica_is_not_blamed_for_data_that_was_replaced() {
     assert_eq!(equal.compared(), BTreeSet::from([first, second]));
 }
 
+#[test]
+fn a_count_is_compared_with_the_users_keys_of_its_own_replica() {
+    let counting = |counted, fake| Fake { counted_keys: Some(counted), ..fake };
+    let mut with_system_key = counting(256, fake(Some));
+    with_system_key.data.insert((true, 0), Some(0));
+    let comparison = compare(vec![
+        counting(255, fake(Some)),
+        counting(257, Fake { page_keys: 3, ..fake(Some) }),
+        counting(256, Fake { answers_left: 9, ..fake(Some) }),
+        counting(0, fake(|_| None)),
+        with_system_key,
+        fake(Some),
+    ]);
+
+    let wrong = comparison.wrong_counts().map(|(node, count)| (node.get(), count.counted, count.read));
+    assert_eq!(Vec::from_iter(wrong), [(0, 255, 256), (1, 257, 256)]);
+}
+
+#[test]
+fn a_count_is_not_compared_with_keys_of_a_newer_position() {
+    let mut comparison =
+        Comparison::new((NodeId::new(0), Fake { counted_keys: Some(9), ..fake(Some) }), BTreeMap::new());
+    let mut at = Position::default();
+    while !comparison.is_done() {
+        comparison.step(at).now_or_never().unwrap().unwrap();
+        at.lsn = at.lsn.advance(1);
+    }
+    assert_eq!(comparison.wrong_counts().count(), 0);
+}
+
 fn data(keys_max: usize) -> impl Strategy<Value = Data> {
     btree_map((any::<bool>(), 0..30_u8), proptest::option::of(0..2_u8), 0..keys_max)
 }
@@ -116,7 +154,7 @@ proptest! {
     #[test]
     fn exactly_the_differing_keys_are_found(common in data(40), changes in vec((data(4), 1..9_usize), 1..5)) {
         let changed = |(changes, page_keys): (Data, usize)| {
-            Fake { data: common.clone().into_iter().chain(changes).collect(), page_keys, answers_left: usize::MAX }
+            Fake { data: common.clone().into_iter().chain(changes).collect(), page_keys, ..fake(Some) }
         };
         let replicas: Vec<Fake> = changes.into_iter().map(changed).collect();
 

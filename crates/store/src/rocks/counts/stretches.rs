@@ -74,9 +74,9 @@ impl Stretches {
         self.bytes + self.changes.bytes()
     }
 
-    /// As of the last whole batch; `None` while a stretch has no number.
-    pub(crate) fn total(&self) -> Option<u64> {
-        let plan = self.plan(&KeyRange::default(), self.noted);
+    /// `None` while a stretch has no number, and if the log does not reach back to `at`.
+    pub(crate) fn total(&self, at: Lsn) -> Option<u64> {
+        let plan = self.plan(&KeyRange::default(), at);
         plan.scan.is_none().then_some(plan.keys)
     }
 

@@ -201,4 +201,5 @@ fn only_a_store_that_answers_counts_looks_up_a_bulk_load_without_filters() {
     }
     write(&store, (0..2_000).map(put));
     assert_eq!(store.key_count(), Some(2_000));
+    assert_eq!([1, 2, 3, 4].map(|at| store.key_count_at(Lsn::new(at))), [None, Some(1_000), Some(2_000), None]);
 }
