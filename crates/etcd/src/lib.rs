@@ -75,6 +75,7 @@ pub fn handler(parts: Parts<'_>) -> Handler {
     let backend = Backend::new(database, telemetry.clone());
 
     let snapshots = snapshot::Snapshots::new(backend.clone(), node);
+    let space = node.space.clone();
     let watch = watch::WatchService::new(backend.clone(), Arc::clone(telemetry.instruments()));
     let services = services!(health;
         AuthServer::new(auth::AuthService::new(backend.clone(), Arc::clone(logins), Arc::clone(users))),
@@ -83,7 +84,7 @@ pub fn handler(parts: Parts<'_>) -> Handler {
         KvServer::new(kv::KvService::new(backend.clone())),
         LeaseServer::new(lease::LeaseService::new(backend.clone())),
         LockServer::new(lock::LockService::new(backend.clone())),
-        MaintenanceServer::new(maintenance::MaintenanceService::new(backend.clone(), admin, snapshots)),
+        MaintenanceServer::new(maintenance::MaintenanceService::new(backend.clone(), admin, snapshots, space)),
     )
     .with_handler("/etcdserverpb.Watch/Watch", watch.into_handler());
 

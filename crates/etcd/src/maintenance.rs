@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 use understudy_admin::Admin;
 use understudy_api::error::RpcError;
@@ -12,9 +13,10 @@ use understudy_etcd_api::etcdserverpb::maintenance_server::Maintenance;
 use understudy_etcd_api::mvccpb::KeyValue;
 use understudy_member::view::NodeView;
 use understudy_rules::access::Need;
+use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::settings::etcd::version;
 use understudy_store::{KeyRange, Order, Values};
-use understudy_types::{NodeId, run_blocking};
+use understudy_types::{NodeId, WatchExt, run_blocking};
 
 use crate::alarms;
 use crate::answers::Answers;
@@ -28,11 +30,12 @@ pub(crate) struct MaintenanceService {
     backend: Backend,
     admin: Admin,
     snapshots: Snapshots,
+    space: watch::Receiver<DiskSpace>,
 }
 
 impl MaintenanceService {
-    pub fn new(backend: Backend, admin: Admin, snapshots: Snapshots) -> Self {
-        Self { backend, admin, snapshots }
+    pub fn new(backend: Backend, admin: Admin, snapshots: Snapshots, space: watch::Receiver<DiskSpace>) -> Self {
+        Self { backend, admin, snapshots, space }
     }
 
     fn admit<T>(&self, request: &Request<T>, operation: &str, need: Need<'_>) -> Result<(Call, Arc<NodeView>), Status> {
@@ -40,6 +43,11 @@ impl MaintenanceService {
         view.authorize(&call.caller, operation, need).map_err(translate)?;
         Ok((call, view))
     }
+}
+
+/// What corresponds to etcd's quota: the size of the store plus the free space until writes are refused.
+pub(crate) fn quota_bytes(size_bytes: u64, space: &DiskSpace) -> u64 {
+    size_bytes.saturating_add(space.free_bytes.saturating_sub(space.needed_for_writes()))
 }
 
 fn add_to_hash(hash: u32, kv: &KeyValue) -> u32 {
@@ -59,7 +67,11 @@ impl Maintenance for MaintenanceService {
             Some(engine) => run_blocking(move || engine.store().size_bytes()).await,
             None => Ok(0),
         };
-        let size = size.map_err(|error| RpcError::internal(error.to_string()))?.cast_signed();
+        let size = size.map_err(|error| RpcError::internal(error.to_string()))?;
+        let quota = if view.engine.is_some() { quota_bytes(size, &self.space.get()) } else { 0 };
+        // etcdctl 3.6 divides by the size.
+        let size = size.max(1).cast_signed();
+
         let (header, leader) = (self.backend.header(), leader(&view));
         let no_leader = leader.is_none().then(|| EtcdError::NoLeader.to_string());
         let alarms = alarms::current(&view);
@@ -68,6 +80,8 @@ impl Maintenance for MaintenanceService {
             version: version(&view.cluster.settings).to_owned(),
             db_size: size,
             db_size_in_use: size,
+            db_size_quota: i64::try_from(quota).unwrap_or(i64::MAX),
+            downgrade_info: Some(pb::DowngradeInfo::default()),
             leader: leader.map_or(0, NodeId::get),
             raft_index: header.revision.cast_unsigned(),
             raft_applied_index: header.revision.cast_unsigned(),

@@ -34,6 +34,7 @@ use understudy_types::{WatchExt, millis, run_blocking};
 use self::calls::Calls;
 use crate::backend::Backend;
 use crate::leader::leader;
+use crate::maintenance::quota_bytes;
 use crate::port::token_of;
 
 /// Full scrapes that are being collected or sent.
@@ -136,11 +137,9 @@ impl Metrics {
         }
 
         let Ok(size_bytes) = engine.store().size_bytes() else { return };
-        let space = self.space.get();
-        let usable_bytes = space.free_bytes.saturating_sub(space.needed_for_writes());
         out.count(&table::SIZE, &[], size_bytes);
         out.count(&table::SIZE_IN_USE, &[], size_bytes);
-        out.count(&table::QUOTA, &[], size_bytes.saturating_add(usable_bytes));
+        out.count(&table::QUOTA, &[], quota_bytes(size_bytes, &self.space.get()));
     }
 
     /// In Unix time.

@@ -27,6 +27,9 @@ async fn clients_get_the_advertised_urls_of_the_members_with_current_data() -> R
         })
         .await?;
     }
+
+    let of_witness = post(cluster.etcd_address("n3"), "/v3/maintenance/status", &json!({})).await?;
+    ensure!(of_witness["dbSize"] == "1", "{of_witness}");
     cluster.finish().await
 }
 

@@ -329,6 +329,7 @@ async fn the_primary_is_the_leader_of_the_members() -> Result<()> {
     of_next.defragment(pb::DefragmentRequest {}).await?;
     let before = of_next.status(pb::StatusRequest {}).await?.into_inner();
     ensure!(before.leader == id(&primary)? && before.db_size > 0 && before.errors.is_empty(), "{before:?}");
+    ensure!(before.db_size_quota > before.db_size, "{before:?}");
     ensure!(before.header.context("no header")?.member_id == id(&standby)?);
 
     let to_standby = pb::MoveLeaderRequest { target_id: id(&standby)? };
