@@ -45,9 +45,10 @@ impl Room {
         Self(Some(Arc::new(Limited { account, deadline, reserved: Mutex::default() })))
     }
 
-    /// An empty room of the same call, for a message that is read ahead.
+    /// An empty room of the same call, for pages that are read ahead. They wait like those of a stream, also if they are parts
+    /// of one message.
     pub(crate) fn another(&self) -> Self {
-        self.0.as_ref().map_or_else(Self::default, |room| Self::new(room.account.clone(), room.deadline))
+        self.0.as_ref().map_or_else(Self::default, |room| Self::new(room.account.clone(), None))
     }
 
     /// Runs `read`, and reserves memory for its result. If there is none, waits for it and runs `read` once more.

@@ -1,5 +1,7 @@
 //! Counts, and reads of a range whose answer is one message, and includes the number of all its keys, as in etcd's API.
 //!
+//! A range that is too large for the memory [becomes a scan](RangeRead::into_scan) at the same position.
+//!
 //! A client that pages through a range gets that number with every page, at a position for which the store may have no numbers any
 //! more. The last counts are kept, so that each page only counts the keys between its start and that of an earlier one.
 
@@ -16,10 +18,10 @@ use understudy_types::limits::KEY_BYTES_MAX;
 use understudy_types::{Lsn, Position, WatchExt};
 
 use crate::Database;
-use crate::access::{For, keys_of};
+use crate::access::{For, Reader, keys_of};
 use crate::quotas::Quota;
 use crate::reads::{Consistency, ReadPoint};
-use crate::scan::conflict;
+use crate::scan::{IDLE_MAX, Pages, Rest, ScanRequest, conflict};
 
 const OPERATION: &str = "the read";
 const PAGE: PageLimit = PageLimit { entries_max: 4_000, bytes_max: 1 << 20 };
@@ -99,7 +101,7 @@ impl Database {
         Ok((read.count_in(range).await?, position))
     }
 
-    /// The limit for all ranges of one answer.
+    /// The limit for all ranges of an answer that is built in memory.
     pub fn range_bytes_max(&self) -> usize {
         self.range_bytes_max
     }
@@ -137,8 +139,8 @@ impl RangeRead<'_> {
         Ok(Some(entries))
     }
 
-    /// The number of all keys in the range, read or not.
-    pub async fn count(mut self) -> Result<u64, RpcError> {
+    /// The number of all keys in the range, read or not. No page can be read afterwards.
+    pub async fn count(&mut self) -> Result<u64, RpcError> {
         let Some(Scan { range, .. }) = self.rest.take() else { return Ok(self.keys_read) };
         let counts = &self.database.counts;
         let count = match counts.take(self.position, &range) {
@@ -147,6 +149,28 @@ impl RangeRead<'_> {
         };
         counts.keep(self.position, &range, count);
         Ok(self.keys_read + count)
+    }
+
+    /// Reads keys of the range from their start, as the caller takes them. The scan belongs to this read: it has its position and
+    /// its hold of the history, and is no further request. If pages were read before, its bytes do not count again.
+    pub async fn into_scan(self, caller: &Caller, request: ScanRequest, deadline: Instant) -> Result<Pages, RpcError> {
+        let Self { database, engine, position, .. } = self;
+        let history = self.history.or_else(|| engine.hold_history(position.lsn));
+        let mut shutdown_requested = engine.shutdown_requested();
+        let slot = tokio::select! {
+            biased;
+            slot = database.scans.slot(&database.reads, deadline) => slot?,
+            _ = shutdown_requested.wait_for(|is_requested| *is_requested) => return Err(given_up(self.operation)),
+        };
+
+        let mut rest = Rest::from(ScanRequest { range: copy_of(&request.range), ..request });
+        rest.history = history;
+        rest.page = PAGE;
+        rest.is_second_pass = self.keys_read > 0;
+
+        let reader = Reader { guard: database.guard.clone(), caller: caller.clone() };
+        let point = ReadPoint { engine, position, token: database.reads.token(position) };
+        Ok(database.scans.start(reader, point, rest, slot, IDLE_MAX))
     }
 
     async fn count_in(&mut self, mut keys: KeyRange) -> Result<u64, RpcError> {
@@ -194,7 +218,7 @@ impl RangeRead<'_> {
         blocking: fn(&Engine, &R, Lsn) -> Result<P, ReadError>,
     ) -> Result<P, RpcError> {
         if self.engine.shutdown_requested().get() {
-            return Err(RpcError::not_ready(self.operation, "it stops, or replaces the data that is read"));
+            return Err(given_up(self.operation));
         }
 
         let at = self.position.lsn;
@@ -211,6 +235,16 @@ impl RangeRead<'_> {
             self.database.store_reads.run(self.operation, self.position, move || blocking(&engine, &request, at)).await;
         page.map_err(|error| conflict::explain(error, self.operation, self.history.as_ref(), &self.database.view()))
     }
+}
+
+fn given_up(operation: &str) -> RpcError {
+    RpcError::not_ready(operation, "it stops, or replaces the data that is read")
+}
+
+/// A bound may be a part of the buffer of a large request. Its bytes beyond those of the longest key and one more decide nothing.
+fn copy_of(keys: &KeyRange) -> KeyRange {
+    let copy = |bound: &Bytes| Bytes::copy_from_slice(&bound[..bound.len().min(KEY_BYTES_MAX + 1)]);
+    KeyRange { start: copy(&keys.start), end: keys.end.as_ref().map(copy) }
 }
 
 struct Count {
@@ -243,9 +277,7 @@ impl Counts {
         if count < COUNT_KEPT_MIN || bounds_bytes > BOUNDS_KEPT_BYTES_MAX {
             return;
         }
-        // A bound may be a part of the buffer of a large request.
-        let copy = |bound: &Bytes| Bytes::copy_from_slice(bound);
-        let keys = KeyRange { start: copy(&keys.start), end: keys.end.as_ref().map(copy) };
+        let keys = copy_of(keys);
         let mut counts = self.lock();
         if counts.len() == COUNTS_MAX {
             counts.pop_front();

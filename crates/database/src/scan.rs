@@ -105,19 +105,19 @@ impl Scans {
         &self,
         reader: Reader,
         point: ReadPoint,
-        request: ScanRequest,
+        request: impl Into<Rest>,
         slot: OwnedSemaphorePermit,
         idle_max: Duration,
     ) -> Pages {
-        let room = request.room.clone();
-        let range = request.range.clone();
+        let mut rest: Rest = request.into();
+        let room = rest.room.clone();
+        let range = rest.scan.range.clone();
         // The caller may have lost the grant while it waited for `point`.
         if let Some(error) = reader.until_denied(&range).now_or_never() {
             return Pages { first: Some(Err(error)), queued: None, room };
         }
 
-        let may_be_short = request.entries_max.is_none_or(|max| max <= CACHED_ENTRIES_MAX);
-        let mut rest = Rest::new(request);
+        let may_be_short = !rest.is_second_pass && matches!(rest.entries_left, 0..=CACHED_ENTRIES_MAX | u64::MAX);
         let first = if may_be_short { read_cached(&reader, &point, &mut rest).map(Ok) } else { None };
         if rest.entries_left == 0 {
             return Pages { first, queued: None, room };
@@ -127,7 +127,7 @@ impl Scans {
         let queued = Arc::new(Mutex::new(queued));
         let output = Output { pages, queued: Arc::downgrade(&queued), idle_max };
         let scans = self.clone();
-        rest.history = point.engine.hold_history(point.position.lsn);
+        rest.history = rest.history.or_else(|| point.engine.hold_history(point.position.lsn));
         tokio::spawn(async move {
             run_until_given_up(&scans, &reader, &range, point, rest, &output).await;
             drop(slot);
@@ -138,28 +138,38 @@ impl Scans {
 }
 
 /// What a scan has not read yet.
-struct Rest {
+pub(crate) struct Rest {
     scan: Scan,
     /// 0 at the end of the range, too.
     entries_left: u64,
     is_first: bool,
     sends_empty_pages: bool,
     room: Room,
-    history: Option<Hold>,
+    pub history: Option<Hold>,
+    pub page: PageLimit,
+    /// The keys have counted for the caller's limits already. No page has its memory in `room` before the caller takes that page.
+    pub is_second_pass: bool,
+}
+
+impl From<ScanRequest> for Rest {
+    fn from(ScanRequest { range, entries_max, order, values, sends_empty_pages, room }: ScanRequest) -> Self {
+        let scan = Scan { order, values, ..Scan::new(range, PageLimit { entries_max: 0, bytes_max: 0 }) };
+        let entries_left = entries_max.unwrap_or(u64::MAX);
+        let page = PageLimit { entries_max: PAGE_ENTRIES_MAX, bytes_max: PAGE_BYTES_MAX };
+        Self { scan, entries_left, is_first: true, sends_empty_pages, room, history: None, page, is_second_pass: false }
+    }
 }
 
 impl Rest {
-    fn new(ScanRequest { range, entries_max, order, values, sends_empty_pages, room }: ScanRequest) -> Self {
-        let scan = Scan { order, values, ..Scan::new(range, PageLimit { entries_max: 0, bytes_max: 0 }) };
-        let entries_left = entries_max.unwrap_or(u64::MAX);
-        Self { scan, entries_left, is_first: true, sends_empty_pages, room, history: None }
+    async fn pace(&self, reader: &Reader) -> Option<Quota> {
+        if self.is_second_pass { None } else { reader.pace().await }
     }
 
     fn limit_next_page(&mut self, quota: Option<&Quota>) {
         // Small pages keep the pauses short, which the client would take for a stalled node.
         self.scan.limit = PageLimit {
-            entries_max: usize::try_from(self.entries_left).unwrap_or(usize::MAX).min(PAGE_ENTRIES_MAX),
-            bytes_max: paced_bytes(quota, PAGE_BYTES_MAX),
+            entries_max: usize::try_from(self.entries_left).unwrap_or(usize::MAX).min(self.page.entries_max),
+            bytes_max: paced_bytes(quota, self.page.bytes_max),
         };
     }
 
@@ -186,7 +196,7 @@ fn read_cached(reader: &Reader, point: &ReadPoint, rest: &mut Rest) -> Option<Pa
         return None;
     }
 
-    let quota = reader.pace().now_or_never()?;
+    let quota = rest.pace(reader).now_or_never()?;
     rest.limit_next_page(quota.as_ref());
     let page = point.engine.scan_cached(&rest.scan, point.position.lsn)?;
     if !rest.room.try_fit(bytes_of(&page)) {
@@ -293,7 +303,7 @@ async fn run(scans: &Scans, reader: &Reader, point: ReadPoint, mut rest: Rest, o
     let ahead = rest.room.another();
     let at = point.position.lsn;
     while rest.entries_left > 0 {
-        let quota = reader.pace().await;
+        let quota = rest.pace(reader).await;
         rest.limit_next_page(quota.as_ref());
         let read = || {
             let engine = point.engine.clone();

@@ -95,6 +95,9 @@ pub fn translate(error: RpcError) -> Status {
     if error.reason == Reason::KeyLocked {
         return with_advice(error, "try again later, or end it with `understudy prepared`");
     }
+    if error.reason == Reason::ScanExpired {
+        return with_advice(error, "read the range again");
+    }
     counterpart(&error).map_or_else(|| error.into(), Status::from)
 }
 

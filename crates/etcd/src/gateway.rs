@@ -69,8 +69,7 @@ pub(crate) struct Gateway {
 
 impl Gateway {
     pub fn call(&self, mut request: Request<Body>) -> Reply {
-        let content_type = request.headers().get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
-        if request.version() == Version::HTTP_2 && content_type.starts_with(b"application/grpc") {
+        if is_grpc(&request) {
             return self.metrics.count(&self.admission, self.admission.method(request.uri().path()), request);
         }
         let Some(method) = of_json(request.uri().path()) else { return self.probe(request) };
@@ -105,6 +104,12 @@ impl Gateway {
         };
         ready(Ok(probes::answer(&self.backend, request.uri()).unwrap_or_else(unknown))).boxed()
     }
+}
+
+/// False for a request in JSON, also after its conversion.
+pub(crate) fn is_grpc(request: &Request<Body>) -> bool {
+    let content_type = request.headers().get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+    request.version() == Version::HTTP_2 && content_type.starts_with(b"application/grpc")
 }
 
 fn refusal(request: &Request<Body>) -> Option<Response<Body>> {

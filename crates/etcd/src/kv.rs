@@ -4,10 +4,14 @@
 //! |---|---|
 //! | [`check`] | refuses the requests that etcd refuses without looking at the data |
 //! | [`range`] | reads a range, and filters and sorts its keys |
+//! | [`pages`] | reads a range of any size, as its client takes it |
+//! | [`large`] | sends such pages as one message |
 //! | [`steps`] | turns compares and operations into those of a native transaction |
 //! | [`txn`] | runs a transaction, and turns its results into etcd's |
 
 mod check;
+mod large;
+mod pages;
 mod range;
 mod steps;
 mod txn;
@@ -19,12 +23,16 @@ use understudy_etcd_api::etcdserverpb::request_op::Request as Operation;
 use understudy_etcd_api::etcdserverpb::response_op::Response as Outcome;
 use understudy_etcd_api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
 
+use self::large::TakesLargeAnswer;
+use self::range::Answer;
+use crate::answers::Answers;
 use crate::backend::{Backend, Call};
 use crate::error::EtcdError;
 
+pub(crate) use large::with_large_answers;
 pub(crate) use range::position_of;
 
 pub(crate) struct KvService {
@@ -53,8 +61,21 @@ fn wrong_result() -> Status {
 
 #[understudy_macros::grpc_service]
 impl Kv for KvService {
+    type RangeStreamStream = Answers<RangeStreamResponse>;
+
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        self.backend.range(&Call::of(&request)?, request.into_inner()).await.map(Response::new)
+        let call = Call::of(&request)?;
+        if request.extensions().get::<TakesLargeAnswer>().is_none() {
+            return self.backend.range(&call, request.into_inner()).await.map(Response::new);
+        }
+        Ok(match self.backend.range_of_any_size(&call, request.get_ref()).await? {
+            Answer::Whole(answer) => Response::new(answer),
+            Answer::Large(answer) => answer.into_response(),
+        })
+    }
+
+    async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
+        self.backend.range_stream(&Call::of(&request)?, request.get_ref()).await.map(Response::new)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {

@@ -86,6 +86,7 @@ pub fn handler(parts: Parts<'_>) -> Handler {
         LockServer::new(lock::LockService::new(backend.clone())),
         MaintenanceServer::new(maintenance::MaintenanceService::new(backend.clone(), admin, snapshots, space)),
     )
+    .wrapping("/etcdserverpb.KV/Range", kv::with_large_answers)
     .with_handler("/etcdserverpb.Watch/Watch", watch.into_handler());
 
     let (leader_changes, has_leader) = tokio::sync::watch::channel(true);

@@ -31,7 +31,7 @@ const RESTORE_POINT: &str = "before the mistake";
 async fn kube_apiserver_works_through_failovers_and_a_restore() -> Result<()> {
     let binary = tool("kube-apiserver", "UNDERSTUDY_KUBE_APISERVER")?;
     let mut cluster = etcd::cluster().await?;
-    let api = ApiServer::start(&binary, &cluster).await?;
+    let mut api = ApiServer::start(&binary, &cluster).await?;
     let first = resource_version(&api.get(Kind::Secret, "").await?)?;
     for kind in KINDS {
         update_and_delete(&api, kind).await.with_context(|| format!("{kind:?}"))?;
@@ -42,6 +42,7 @@ async fn kube_apiserver_works_through_failovers_and_a_restore() -> Result<()> {
     let old_list = format!("resourceVersion={first}&resourceVersionMatch=Exact");
     eventually("a compaction", async || ensure_failed(api.get(Kind::Secret, &old_list).await, "(Expired)")).await?;
     let restored = restore(&api, &mut cluster).await?;
+    restart_with_large_secrets(&mut api).await?;
     drop(api);
     restored.finish().await?;
     cluster.finish().await
@@ -143,6 +144,22 @@ async fn ensure_complete(api: &ApiServer, kind: Kind, mut watcher: Watcher, all:
     Ok(())
 }
 
+/// One page of these secrets exceeds the 12 MiB that the restored node builds in memory.
+async fn restart_with_large_secrets(api: &mut ApiServer) -> Result<()> {
+    const SECRETS: usize = 70;
+    let secrets = (0..SECRETS).map(|number| {
+        let mut secret = Kind::Secret.object(&format!("large-{number}"));
+        secret["stringData"] = json!({ "text": "s".repeat(200_000) });
+        secret
+    });
+    api.create_objects(secrets).await?;
+
+    api.restart_with_all_caches().await?;
+    let listed = api.kubectl(&["get", "secrets"]).await?;
+    ensure!(listed.matches("large-").count() == SECRETS, "{listed}");
+    Ok(())
+}
+
 /// Replaces the cluster by its state of an earlier moment, behind the back of the API server.
 async fn restore(api: &ApiServer, cluster: &mut Cluster) -> Result<Cluster> {
     let archive = Archive::begin(cluster).await?;
@@ -161,7 +178,7 @@ async fn restore(api: &ApiServer, cluster: &mut Cluster) -> Result<Cluster> {
     archive.wait_complete(cluster).await?;
     cluster.kill9_all()?;
 
-    let mut restored = recovery::elsewhere(&["--etcd-listen", cluster.etcd_address("n1")])?;
+    let mut restored = recovery::elsewhere(&["--etcd-listen", cluster.etcd_address("n1"), "--memory", "384MiB"])?;
     let (url, dir) = (archive.url(), restored.data_dir("s").display().to_string());
     recovery::understudy(&["restore", "--from", &url, "--data-dir", &dir, "--no-archive", "--to-name", RESTORE_POINT])
         .await?;

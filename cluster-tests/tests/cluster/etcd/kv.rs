@@ -1,6 +1,7 @@
 //! The service KV, and its revisions.
 
 mod differential;
+mod large;
 mod requests;
 mod rewinds;
 

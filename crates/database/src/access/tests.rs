@@ -14,6 +14,7 @@ use crate::Database;
 use crate::forward::{Forwarding, Origin};
 use crate::reads::Consistency;
 use crate::reads::tests::Node;
+use crate::scan::Pages;
 use crate::slots::tests::{Rig, follow_flushes};
 use crate::write::tests::{deadline, here, local, put};
 use crate::write::{Grouping, WriteRequest};
@@ -111,6 +112,46 @@ async fn a_scan_is_paced_and_counts_against_other_requests() {
     let began = Instant::now();
     assert_eq!(pages.next().await.unwrap().unwrap().entries.len(), 1);
     assert!(began.elapsed() > Duration::from_secs(900), "{:?}", began.elapsed());
+}
+
+/// Reads the user's keys, and begins a second pass after a write.
+async fn second_pass(node: &Node, database: &Database) -> Pages {
+    let position = node.make_safe().await;
+    let mut read = database.read_range(&app(), position, range("a", "b"), Default::default()).unwrap();
+    while read.next_page(usize::MAX).await.unwrap().is_some() {}
+    node.put("a-later", "v").await;
+    node.make_safe().await;
+
+    let pages = read.into_scan(&app(), range("a", "b").into(), deadline()).await.unwrap();
+    assert_eq!(node.engine.held_history(), Some(position.lsn));
+    pages
+}
+
+#[tokio::test]
+async fn two_passes_over_a_range_have_one_position_and_count_once() {
+    let node = node_with_pages().await;
+    let database = database(&node, RateLimits { requests_per_second: 1, bytes_per_second: 1 << 10 });
+    let pages = second_pass(&node, &database).await;
+    tokio::time::pause();
+    let began = Instant::now();
+    let keys: Vec<usize> = pages.map(|page| page.unwrap().entries.len()).collect().await;
+    assert_eq!(keys.iter().sum::<usize>(), 20);
+
+    // The range has 2,000 KiB.
+    for (seconds, refusal) in [(1_800, Some(Reason::RateLimited)), (2_001, None)] {
+        tokio::time::sleep_until(began + Duration::from_secs(seconds)).await;
+        assert_eq!(reason(database.get(&app(), "a".into(), &EVENTUAL, deadline()).await), refusal);
+    }
+}
+
+#[tokio::test]
+async fn a_second_pass_ends_when_its_grant_is_revoked() {
+    let node = node_with_pages().await;
+    let database = database(&node, RateLimits::default());
+    let pages = second_pass(&node, &database).await;
+    let access = Access { enabled: false, ..Access::clone(&database.view().cluster.access) };
+    node.set_access(Access { enabled: true, ..access.changed(&Change::RemoveRole { name: name("r") }).unwrap() });
+    assert_eq!(pages.map(reason).collect::<Vec<_>>().await, [Some(Reason::PermissionDenied)]);
 }
 
 /// INV-RIGHTS: the wait can last until the deadline, long after an admin was told that the grant is revoked.

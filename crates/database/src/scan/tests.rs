@@ -208,7 +208,7 @@ async fn later_pages_of_deleted_keys_are_sent_only_on_request() {
     let point = node.reads.point("the scan", &eventual, Instant::now() + IDLE_MAX).await.unwrap();
 
     for sends_empty_pages in [false, true] {
-        let mut rest = Rest::new(ScanRequest { sends_empty_pages, ..ScanRequest::default() });
+        let mut rest = Rest::from(ScanRequest { sends_empty_pages, ..ScanRequest::default() });
         let sent = ["a", "b"].map(|next| {
             let page = ItemPage { entries: Vec::new(), next: Some(next.into()) };
             rest.pass(page, &point, None).is_some()

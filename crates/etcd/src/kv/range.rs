@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 
 use tonic::Status;
+use understudy_database::ranges::RangeRead;
 use understudy_etcd_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use understudy_etcd_api::etcdserverpb::{RangeRequest, RangeResponse};
 use understudy_etcd_api::mvccpb::KeyValue;
@@ -10,8 +11,18 @@ use understudy_store::{Order, Values};
 use understudy_types::Position;
 
 use super::check;
+use super::large::LargeAnswer;
+use super::pages::Measure;
 use crate::backend::{Backend, Call, Point, key_range, key_value};
 use crate::error::{EtcdError, translate};
+
+/// A range in the order of keys that goes on beyond this size is read twice, instead of being kept in memory.
+const WHOLE_BYTES_MAX: usize = 4 << 20;
+
+pub(super) enum Answer {
+    Whole(RangeResponse),
+    Large(LargeAnswer),
+}
 
 enum Attempt {
     Read(RangeResponse),
@@ -20,12 +31,61 @@ enum Attempt {
 }
 
 impl Backend {
+    /// Builds the answer in memory, which limits its size.
     pub(crate) async fn range(&self, call: &Call, request: RangeRequest) -> Result<RangeResponse, Status> {
         check::range(&request)?;
         let _timed = self.time_range(request.serializable);
         let point = self.point_from(call, request.serializable, request.revision).await?;
         let mut answers = self.ranges_at(call, &point, &[&request]).await?;
         answers.pop().ok_or_else(super::wrong_result)
+    }
+
+    /// Like [`Self::range`], but only sorting limits the size. A range that runs out of memory before its last page counts as large
+    /// too, because its size is unknown.
+    pub(super) async fn range_of_any_size(&self, call: &Call, request: &RangeRequest) -> Result<Answer, Status> {
+        let mut selection = Selection::new(request);
+        if !selection.is_by_key() || request.range_end.is_empty() {
+            return self.range(call, request.clone()).await.map(Answer::Whole);
+        }
+
+        check::range(request)?;
+        let _timed = self.time_range(request.serializable);
+        let point = self.point_from(call, request.serializable, request.revision).await?;
+        let mut read = self.begin_read(call, &point, request)?;
+        while selection.read_page(&mut read, &point).await? {
+            let is_whole = selection.wanted() == 0 || read.is_at_end();
+            if (is_whole || selection.bytes <= WHOLE_BYTES_MAX) && call.room.try_fit(selection.bytes) {
+                continue;
+            }
+            if !is_whole {
+                let measure = Measure::new(request, selection.kvs);
+                drop(call.room.take());
+                return Box::pin(self.large_answer(call, &point, request, read, measure)).await.map(Answer::Large);
+            }
+
+            let _history = self.database().hold_history(position_of(&point, request.revision)?);
+            drop((read, selection.kvs));
+            call.room.wait_for(selection.bytes).await.map_err(translate)?;
+            let mut answers = self.ranges_at(call, &point, &[request]).await?;
+            return answers.pop().map(Answer::Whole).ok_or_else(super::wrong_result);
+        }
+
+        let count = read.count().await.map_err(translate)?;
+        Ok(Answer::Whole(RangeResponse { header: Some(self.header_at(point.revision())), ..selection.finish(count) }))
+    }
+
+    pub(super) fn begin_read(
+        &self,
+        call: &Call,
+        point: &Point,
+        request: &RangeRequest,
+    ) -> Result<RangeRead<'_>, Status> {
+        let keys = key_range(request.key.clone(), request.range_end.clone());
+        let position = position_of(point, request.revision)?;
+        let selection = Selection::new(request);
+        self.database()
+            .read_range(&call.caller, position, keys, (selection.order(), selection.values()))
+            .map_err(translate)
     }
 
     /// Reads the ranges of one answer. If the answer finds no memory, it is dropped, and read again after a wait.
@@ -64,15 +124,9 @@ impl Backend {
         request: &RangeRequest,
         answer_bytes: &mut usize,
     ) -> Result<Attempt, Status> {
-        let keys = key_range(request.key.clone(), request.range_end.clone());
-        let (position, mut selection) = (position_of(point, request.revision)?, Selection::new(request));
-        let read = self.database().read_range(&call.caller, position, keys, (selection.order(), selection.values()));
-        let mut read = read.map_err(translate)?;
-        while selection.wanted() > 0
-            && let Some(page) = read.next_page(selection.wanted()).await.map_err(translate)?
-        {
-            selection.extend(page.into_iter().map(|item| key_value(&point.revisions, item)));
-
+        let mut selection = Selection::new(request);
+        let mut read = self.begin_read(call, point, request)?;
+        while selection.read_page(&mut read, point).await? {
             let bytes = *answer_bytes + selection.bytes;
             self.database().check_range_bytes(bytes).map_err(translate)?;
             if !call.room.try_fit(bytes) {
@@ -94,6 +148,35 @@ pub(crate) fn position_of(point: &Point, revision: i64) -> Result<Position, Etcd
         _ if revision > point.revision() => Err(EtcdError::FutureRevision),
         _ if revision < point.revisions.floor() => Err(EtcdError::Compacted),
         _ => Ok(Position::new(point.position.timeline, point.revisions.lsn(revision))),
+    }
+}
+
+pub(super) fn limit_of(request: &RangeRequest) -> Option<usize> {
+    usize::try_from(request.limit).ok().filter(|limit| *limit > 0)
+}
+
+/// The lowest and the highest revisions that a request accepts. 0 turns a bound off.
+#[derive(Clone, Copy)]
+pub(super) struct Filter {
+    modified: [i64; 2],
+    created: [i64; 2],
+}
+
+impl Filter {
+    pub(super) fn of(request: &RangeRequest) -> Self {
+        Self {
+            modified: [request.min_mod_revision, request.max_mod_revision],
+            created: [request.min_create_revision, request.max_create_revision],
+        }
+    }
+
+    pub(super) fn accepts_all(self) -> bool {
+        self.modified == [0; 2] && self.created == [0; 2]
+    }
+
+    pub(super) fn accepts(self, kv: &KeyValue) -> bool {
+        let is_within = |revision, [min, max]: [i64; 2]| (min == 0 || min <= revision) && (max == 0 || revision <= max);
+        is_within(kv.mod_revision, self.modified) && is_within(kv.create_revision, self.created)
     }
 }
 
@@ -134,14 +217,12 @@ impl<'a> Selection<'a> {
 
     /// One more than the limit, which shows whether there are more.
     fn kept_max(&self) -> usize {
-        usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).map_or(usize::MAX, |limit| limit + 1)
+        limit_of(self.request).map_or(usize::MAX, |limit| limit + 1)
     }
 
     /// Whether neither a filter nor sorting picks among the keys.
-    fn takes_keys_in_a_row(&self) -> bool {
-        let RangeRequest { min_mod_revision, max_mod_revision, min_create_revision, max_create_revision, .. } =
-            *self.request;
-        self.is_by_key() && [min_mod_revision, max_mod_revision, min_create_revision, max_create_revision] == [0; 4]
+    pub(super) fn takes_keys_in_a_row(&self) -> bool {
+        self.is_by_key() && Filter::of(self.request).accepts_all()
     }
 
     /// How many keys are worth reading next: 0 if no later key can change the result, and `usize::MAX` if that is unknown.
@@ -154,13 +235,20 @@ impl<'a> Selection<'a> {
         }
     }
 
+    /// False if there is nothing more to read.
+    async fn read_page(&mut self, read: &mut RangeRead<'_>, point: &Point) -> Result<bool, Status> {
+        if self.wanted() == 0 {
+            return Ok(false);
+        }
+        let Some(page) = read.next_page(self.wanted()).await.map_err(translate)? else { return Ok(false) };
+        self.extend(page.into_iter().map(|item| key_value(&point.revisions, item)));
+        Ok(true)
+    }
+
     pub(super) fn extend(&mut self, kvs: impl Iterator<Item = KeyValue>) {
-        let (request, values) = (self.request, self.values());
-        let is_within = |revision, min, max| (min == 0 || min <= revision) && (max == 0 || revision <= max);
+        let (filter, values) = (Filter::of(self.request), self.values());
         for mut kv in kvs {
-            if is_within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
-                && is_within(kv.create_revision, request.min_create_revision, request.max_create_revision)
-            {
+            if filter.accepts(&kv) {
                 if values == Values::Omit {
                     kv.value.clear();
                 }

@@ -257,6 +257,7 @@ pub(super) const ROWS: &[(&str, Method)] = &[
     ("/understudy.internal.v1.OwnDiagnostics/Bundle", MEMBER),
 
     ("/etcdserverpb.KV/Range", ETCD_KV.read().json(&["kv/range"])),
+    ("/etcdserverpb.KV/RangeStream", ETCD_KV.counted_stream().etcd_stream().json(&["kv/rangestream"])),
     ("/etcdserverpb.KV/Txn", ETCD_KV.txn().fields(Shape::EtcdTxn).json(&["kv/txn"])),
     ("/etcdserverpb.KV/Put", ETCD_KV.txn().json(&["kv/put"])),
     ("/etcdserverpb.KV/DeleteRange", ETCD_KV.txn().json(&["kv/deleterange"])),

@@ -39,7 +39,9 @@ impl Kind {
 }
 
 pub struct ApiServer {
-    _server: Server,
+    server: Server,
+    launch: Launch,
+    port: u16,
     kubectl: PathBuf,
     /// The home directory of kubectl.
     dir: PathBuf,
@@ -76,15 +78,28 @@ impl ApiServer {
             arguments.push(format!("--{flag}-file={}", own.display()));
         }
         let log = dir.join("kube-apiserver.log");
-        let server = Server::start(&Launch { binary: binary.to_owned(), arguments, log: log.clone() })?;
-        let api = Self { _server: server, kubectl: binary.with_file_name("kubectl"), dir };
-        let is_ready = async || {
-            tokio::net::TcpStream::connect(("127.0.0.1", port)).await?;
-            api.kubectl(&["get", "--raw", "/readyz"]).await?;
-            api.kubectl(&["get", "namespace", "default"]).await.map(drop)
-        };
-        eventually("kube-apiserver to be ready", is_ready).await.with_context(|| tail(&log, 20))?;
+        let launch = Launch { binary: binary.to_owned(), arguments, log };
+        let server = Server::start(&launch)?;
+        let api = Self { server, launch, port, kubectl: binary.with_file_name("kubectl"), dir };
+        api.wait_ready().await?;
         Ok(api)
+    }
+
+    /// The new process also caches secrets, as by default, so it reads them all before it is ready.
+    pub async fn restart_with_all_caches(&mut self) -> Result<()> {
+        self.server.kill9()?;
+        self.launch.arguments.retain(|argument| !argument.starts_with("--watch-cache-sizes"));
+        self.server = Server::start(&self.launch)?;
+        self.wait_ready().await
+    }
+
+    async fn wait_ready(&self) -> Result<()> {
+        let is_ready = async || {
+            tokio::net::TcpStream::connect(("127.0.0.1", self.port)).await?;
+            self.kubectl(&["get", "--raw", "/readyz"]).await?;
+            self.kubectl(&["get", "namespace", "default"]).await.map(drop)
+        };
+        eventually("kube-apiserver to be ready", is_ready).await.with_context(|| tail(&self.launch.log, 20))
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -109,7 +124,11 @@ impl ApiServer {
     }
 
     pub async fn create_all(&self, kind: Kind, names: &[String]) -> Result<()> {
-        let objects: String = names.iter().map(|name| kind.object(name).to_string()).collect();
+        self.create_objects(names.iter().map(|name| kind.object(name))).await
+    }
+
+    pub async fn create_objects(&self, objects: impl Iterator<Item = Value>) -> Result<()> {
+        let objects: String = objects.map(|object| object.to_string()).collect();
         run(self.command(&["create", "--validate=false", "--filename=-"]), &objects).await.map(drop)
     }
 
