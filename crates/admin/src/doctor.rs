@@ -15,6 +15,7 @@ mod tasks;
 use understudy_api::convert;
 use understudy_api::status::{describe, not_working};
 use understudy_api::v1::{self, Finding};
+use understudy_database::refusals::Refused;
 use understudy_rules::health::assess::Handicap;
 use understudy_types::command_for;
 
@@ -115,6 +116,15 @@ fn of_disk(status: &v1::StatusResponse) -> Option<Finding> {
             "commits wait for flushes; check the disk, and what else uses it",
         )
     })
+}
+
+fn of_etcd_limit(node: &str, refused: &Refused) -> Finding {
+    let calls = if refused.calls == 1 { "a call".to_owned() } else { format!("{} calls, the last", refused.calls) };
+    let minutes = refused.last_at.elapsed().as_secs() / 60;
+    risk(
+        format!("the etcd port of {node} refused {calls} {minutes} min ago: {}", refused.last_message),
+        "etcd does not have this limit, so check that its clients still work; see docs/reference/etcd.md",
+    )
 }
 
 fn of_verification(status: &v1::StatusResponse) -> Option<Finding> {

@@ -9,6 +9,7 @@
 //! | [`scan`] | reads a range page by page, as fast as the caller takes the pages |
 //! | [`usage`] | lists keys as folders, and tells how much space these take |
 //! | [`revisions`], [`ranges`] | the revisions of etcd's API, and its ranges with their counts |
+//! | [`refusals`] | remembers the calls of etcd's API that met a limit of ours |
 //! | [`watch`] | streams the committed changes of keys |
 //! | [`slots`] | replication slots and their consumers |
 //! | `subscriptions` | the commits and reads behind subscriptions |
@@ -33,6 +34,7 @@ pub mod memory;
 mod quotas;
 pub mod ranges;
 pub mod reads;
+pub mod refusals;
 pub mod revisions;
 pub mod scan;
 pub mod slots;
@@ -79,6 +81,7 @@ pub struct Database {
     eras: revisions::KnownEras,
     counts: ranges::Counts,
     range_bytes_max: usize,
+    etcd_refusals: Arc<refusals::EtcdRefusals>,
     /// Writes line up here while the queue of the sequencer is full.
     queue_turn: tokio::sync::Mutex<()>,
 }
@@ -124,6 +127,7 @@ impl Database {
             eras,
             counts,
             range_bytes_max,
+            etcd_refusals: Arc::default(),
             queue_turn: tokio::sync::Mutex::default(),
         }
     }
@@ -140,6 +144,10 @@ impl Database {
 
     pub fn activity(&self) -> &Arc<activity::Activity> {
         &self.activity
+    }
+
+    pub fn etcd_refusals(&self) -> &Arc<refusals::EtcdRefusals> {
+        &self.etcd_refusals
     }
 
     pub fn commit_deadline(&self) -> Duration {

@@ -110,7 +110,7 @@ impl Database {
         let max = self.range_bytes_max;
         if bytes > max {
             let why = format!("the answer has more than {max} bytes; read it in pages, or raise the setting memory");
-            return Err(RpcError::new(Reason::LimitExceeded, why));
+            return Err(RpcError::new(Reason::LimitExceeded, why).with("setting", "memory"));
         }
         Ok(())
     }

@@ -122,6 +122,12 @@ pub fn translate_status(status: Status) -> Status {
     RpcError::from_status(&status).as_ref().and_then(counterpart).map_or(status, Status::from)
 }
 
+/// The error in a translated status, if it is about a limit that etcd does not have. Those that etcd has are in its words by then.
+pub fn own_limit(status: &Status) -> Option<RpcError> {
+    RpcError::from_status(status)
+        .filter(|error| matches!(error.reason, Reason::LimitExceeded | Reason::TooManyWatchers))
+}
+
 fn counterpart(error: &RpcError) -> Option<EtcdError> {
     Some(match error.reason {
         Reason::NotPrimary | Reason::NoPrimary | Reason::NotConfirmed | Reason::NotLeader => EtcdError::NoLeader,

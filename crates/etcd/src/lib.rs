@@ -93,7 +93,9 @@ pub fn handler(parts: Parts<'_>) -> Handler {
     let following = leader::follow(Arc::clone(&shared.startup), node.view.subscribe(), leader_changes);
     tokio::spawn(stop.clone().run_until_cancelled_owned(following));
     let places = || Arc::new(Semaphore::new(node.config.memory.etcd_streams));
-    let port = EtcdPort { logins: Arc::clone(logins), has_leader, places: places(), keep_alives: places(), stop };
+    let refusals = Arc::clone(backend.database().etcd_refusals());
+    let port =
+        EtcdPort { logins: Arc::clone(logins), has_leader, places: places(), keep_alives: places(), refusals, stop };
 
     let gateway = Gateway {
         admission: Admission::new(Via::EtcdPort, port, services, shared),

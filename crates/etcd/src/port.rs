@@ -15,8 +15,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 use understudy_admin::access::Logins;
-use understudy_api::error::RpcError;
+use understudy_api::error::{Reason, RpcError};
 use understudy_database::activity::note_caller;
+use understudy_database::refusals::EtcdRefusals;
 use understudy_front::admission::{Entry, Port};
 use understudy_front::budget::{Kind, TooLarge};
 use understudy_front::credentials::{authorization, credentials};
@@ -25,7 +26,7 @@ use understudy_member::view::NodeView;
 use understudy_rules::access::{self, Caller, Denied, Need, Secret};
 use understudy_types::WatchExt;
 
-use crate::error::{EtcdError, translate, translate_status};
+use crate::error::{EtcdError, own_limit, translate, translate_status};
 use crate::methods::is_etcds;
 
 pub(crate) const TOKEN: &str = "token";
@@ -38,6 +39,7 @@ pub(crate) struct EtcdPort {
     pub places: Arc<Semaphore>,
     /// The streams of keep-alives have places of their own.
     pub keep_alives: Arc<Semaphore>,
+    pub refusals: Arc<EtcdRefusals>,
     pub stop: CancellationToken,
 }
 
@@ -81,13 +83,28 @@ impl Port for EtcdPort {
         }
 
         let places = if method.kind == Kind::KeepAlive { &self.keep_alives } else { &self.places };
-        let place = Arc::clone(places).try_acquire_owned().map_err(|_| EtcdError::TooManyRequests)?;
+        let Ok(place) = Arc::clone(places).try_acquire_owned() else {
+            let why = "this node is at its limit of streams and waiting calls, which grows with a memory of up to 2GiB";
+            self.refusals.note(&RpcError::new(Reason::NodeBusy, why));
+            return Err(EtcdError::TooManyRequests.into());
+        };
         let has_leader = (needs_leader && method.streams_answers).then(|| self.has_leader.clone());
         Ok(Entry::ServeUntil(caller, end(place, self.stop.child_token(), has_leader).boxed()))
     }
 
+    fn note_unadmitted(&self, why: &RpcError) {
+        if why.reason == Reason::NodeBusy {
+            let message = "this node is at its limit of connections; raise the setting max_connections".to_owned();
+            self.refusals.note(&RpcError { message, ..why.clone() });
+        }
+    }
+
     fn translate(&self, response: Response<Body>) -> Response<Body> {
-        Status::from_header_map(response.headers()).map_or(response, |status| translate_status(status).into_http())
+        let Some(status) = Status::from_header_map(response.headers()).map(translate_status) else { return response };
+        if let Some(error) = own_limit(&status) {
+            self.refusals.note(&error);
+        }
+        status.into_http()
     }
 
     fn too_large(&self) -> TooLarge {
@@ -158,6 +175,7 @@ async fn end(
 mod tests {
     use understudy_net::listen::Remote;
     use understudy_types::NodeId;
+    use understudy_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
     use super::*;
 
@@ -172,6 +190,7 @@ mod tests {
             has_leader: has_leader.subscribe(),
             places: Arc::new(Semaphore::new(2)),
             keep_alives: Arc::new(Semaphore::new(1)),
+            refusals: Arc::default(),
             stop: CancellationToken::new(),
         })
     }
@@ -198,6 +217,7 @@ mod tests {
         assert_eq!(error(&mut call(&port, WATCH, false)), Some(EtcdError::TooManyRequests.to_string()));
         assert_eq!(error(&mut call(&port, RANGE, false)), None);
         assert_eq!(error(&mut call(&port, "/etcdserverpb.Lease/LeaseKeepAlive", false)), None);
+        assert_eq!(port.refusals.recent().len(), 1);
         drop(first);
         let mut second = call(&port, WATCH, false);
         assert_eq!(error(&mut second), None);
@@ -217,5 +237,14 @@ mod tests {
         assert_eq!([error(&mut needing), error(&mut other)], [no_leader.clone(), None]);
         assert_eq!(error(&mut call(&port, RANGE, true)), no_leader);
         assert_eq!(error(&mut call(&port, RANGE, false)), None);
+    }
+
+    #[tokio::test]
+    async fn only_refusals_for_limits_that_etcd_lacks_are_noted() {
+        let port = port(&watch::Sender::new(true));
+        for (limit, noted) in [(VALUE_BYTES_MAX, 0), (KEY_BYTES_MAX, 1)] {
+            port.translate(Status::from(RpcError::limit_exceeded("it", limit + 1, limit, "bytes")).into_http());
+            assert_eq!(port.refusals.recent().len(), noted);
+        }
     }
 }

@@ -19,6 +19,7 @@ use understudy_database::memory::Room;
 use understudy_database::watch::{self, Event, Turn, Watch, WatchGroup};
 use understudy_etcd_api::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use understudy_front::methods::ETCD_STREAM_BYTES_MAX;
 use understudy_store::KeyRange;
 use understudy_telemetry::instruments::Instruments;
 use understudy_types::{Lsn, Position};
@@ -26,7 +27,7 @@ use watcher::Watcher;
 
 use crate::answers::Answers;
 use crate::backend::{Backend, Call, Point, Revisions, key_range};
-use crate::error::{EtcdError, translate};
+use crate::error::{EtcdError, own_limit, translate};
 use crate::port::StreamToken;
 pub(crate) use watcher::event_of;
 
@@ -115,7 +116,10 @@ impl Session {
             None => self.group.turn().await,
             Some(requests) => tokio::select! {
                 biased;
-                request = requests.message() => return self.handle(request?).await,
+                request = requests.message() => {
+                    let request = request.inspect_err(|status| self.note_unreadable(status))?;
+                    return self.handle(request).await;
+                }
                 turn = self.group.turn() => turn,
             },
         };
@@ -125,6 +129,14 @@ impl Session {
                 let revisions = revisions_at(&self.backend, &self.call, position).await?;
                 Ok(self.progress(&revisions, position))
             }
+        }
+    }
+
+    /// The decoder refuses a request that is too large with this code.
+    fn note_unreadable(&self, status: &Status) {
+        if status.code() == Code::OutOfRange {
+            let error = RpcError::new(Reason::LimitExceeded, "the request for a watch is too large; use shorter keys");
+            self.backend.database().etcd_refusals().note(&error.with("limit", ETCD_STREAM_BYTES_MAX));
         }
     }
 
@@ -255,6 +267,9 @@ impl Session {
     fn refusal_of(&self, status: Status) -> Result<Vec<WatchResponse>, Status> {
         if [Code::Unavailable, Code::Internal].contains(&status.code()) || self.backend.database().view().is_witness() {
             return Err(Status::unavailable(status.message()));
+        }
+        if let Some(error) = own_limit(&status) {
+            self.backend.database().etcd_refusals().note(&error);
         }
         Ok(self.refusal(reason_of(&status)))
     }

@@ -26,6 +26,7 @@ use http::{HeaderMap, Request, Response};
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
+use understudy_api::error::RpcError;
 use understudy_api::forwarding::NO_FORWARD_HEADER;
 use understudy_database::activity::Activity;
 use understudy_database::forward::Forwarding;
@@ -54,6 +55,9 @@ pub struct Shared {
 pub trait Port: Send + Sync + 'static {
     /// Finds out who calls, and takes secrets out of the request.
     fn enter(&self, method: &'static Method, request: &mut Request<Body>) -> Result<Entry, Status>;
+
+    /// A call was refused because of its connection.
+    fn note_unadmitted(&self, _why: &RpcError) {}
 
     /// Puts an error of a budget or a handler into the words of this port's API.
     fn translate(&self, response: Response<Body>) -> Response<Body> {
@@ -159,7 +163,7 @@ impl Admission {
 
         // 1. The connection.
         if let Some(connection) = request.extensions().get::<ConnectionInfo>() {
-            let in_use = connection.admit(method.may_use_reserve)?;
+            let in_use = connection.admit(method.may_use_reserve).inspect_err(|why| self.port.note_unadmitted(why))?;
             running.connection = in_use.filter(|_| method.protects_connection());
         }
 

@@ -16,7 +16,7 @@ use understudy_rules::access::{Caller, Need};
 use understudy_subscriber::Workers;
 use understudy_types::{NodeId, WatchExt, unix_ms};
 
-use super::{examine, risk, slots, subscriptions};
+use super::{examine, of_etcd_limit, risk, slots, subscriptions};
 use crate::Admin;
 use crate::ask::{Asked, QUICK, ask_others};
 use crate::backups::Backups;
@@ -41,6 +41,8 @@ impl Answer {
         let mut findings: Vec<_> =
             slot_reports(&view, database.slot_consumers()).iter().filter_map(|slot| slots::of(cluster, slot)).collect();
         findings.extend(workers.report().iter().flat_map(|it| subscriptions::of(cluster, it)));
+        let name = view.cluster.name_of(view.me);
+        findings.extend(database.etcd_refusals().recent().iter().map(|refused| of_etcd_limit(&name, refused)));
         Self { status: whole_status(node), explanation: explain(&view).summary, findings }
     }
 }

@@ -5,6 +5,7 @@
 //! evaluated on this node, and then the ranges of the chosen branches are read at the same position.
 
 use tonic::Status;
+use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Item, StepResult};
 use understudy_etcd_api::etcdserverpb::request_op::Request as Operation;
 use understudy_etcd_api::etcdserverpb::response_op::Response as Outcome;
@@ -12,6 +13,7 @@ use understudy_etcd_api::etcdserverpb::{
     DeleteRangeResponse, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
     TxnResponse,
 };
+use understudy_types::limits::TXN_RESULT_BYTES_MAX;
 
 use super::range::Selection;
 use super::steps::{self, Reading};
@@ -40,13 +42,22 @@ impl Backend {
         let answer = self.write(call, &revisions, steps::txn(&request, &revisions, true).map_err(translate)?).await;
         let answer = answer.map_err(|error| match has_operation(&request, deletes_range) {
             true => translate_for_range_deletion(error),
-            false => translate(error),
+            false => self.translate_for_write(error),
         })?;
         let results = answer.results.ok_or(EtcdError::Timeout)?;
         let header = self.written(&revisions, answer.committed.position);
         let mut outcomes = Outcomes { revisions: &revisions, header, can_write, has_changed: false, apart };
         let answer = outcomes.of_txn(&request, answer.succeeded, results)?;
         Ok(TxnResponse { header: Some(header), ..answer })
+    }
+
+    /// The size of the request has passed the same limit already, so it is the results that are too large.
+    fn translate_for_write(&self, error: RpcError) -> Status {
+        let limit = error.get("limit").and_then(|limit| limit.parse().ok());
+        if error.reason == Reason::LimitExceeded && limit == Some(TXN_RESULT_BYTES_MAX) {
+            self.database().etcd_refusals().note(&error);
+        }
+        translate(error)
     }
 
     async fn read_txn(

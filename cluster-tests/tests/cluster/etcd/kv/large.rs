@@ -144,6 +144,9 @@ async fn a_range_in_the_order_of_keys_may_exceed_the_memory_for_answers() -> Res
     let in_json = serde_json::json!({ "key": "aw==", "range_end": "bA==" });
     let in_json = etcd::post(cluster.etcd_address("n1"), "/v3/kv/range", &in_json).await;
     ensure!(in_json.is_err_and(|error| error.to_string().contains("raise the setting memory")));
+    cluster.wait_for_log("n1", "a limit that etcd does not have").await?;
+    let findings = at(&cluster, &["doctor"]).await?;
+    ensure!(findings.contains("the etcd port of n1 refused 2 calls"), "{findings}");
 
     // A client that does not read keeps no node from stopping, and does not take its part for the whole.
     let slow = Channel::from_shared(cluster.etcd_url("n1"))?.initial_stream_window_size(64 << 10).connect().await?;
