@@ -13,7 +13,7 @@
 //! | [`systems`], [`dataset`], [`floor`] | what is compared; its keys and values; a server that only replicates and flushes |
 //! | [`sample`], [`usage`] | rates and percentiles; CPU time and memory of processes |
 //!
-//! [`console`] and `benches/wal.rs`, a microbenchmark of the WAL, are independent of the runner.
+//! [`console`], [`ranges`] and `benches/wal.rs`, a microbenchmark of the WAL, are independent of the runner.
 
 mod connection;
 mod console;
@@ -22,6 +22,7 @@ mod events;
 mod floor;
 mod load;
 mod options;
+mod ranges;
 mod report;
 mod rows;
 mod runner;
@@ -41,6 +42,7 @@ use tokio::runtime::Runtime;
 enum Task {
     Compare(Box<options::Options>),
     Console(console::Options),
+    Ranges(ranges::Options),
     Floor(floor::Options),
 }
 
@@ -48,6 +50,7 @@ fn main() -> Result<()> {
     match Task::parse() {
         Task::Compare(options) => Runtime::new()?.block_on(runner::main(&options)),
         Task::Console(options) => Runtime::new()?.block_on(console::main(&options)),
+        Task::Ranges(options) => Runtime::new()?.block_on(ranges::main(&options)),
         Task::Floor(options) => floor::main(&options),
     }
 }

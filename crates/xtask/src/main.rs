@@ -54,6 +54,8 @@ enum Task {
     },
     /// Measure what ten open pages of the console cost the primary.
     BenchConsole,
+    /// Measure four concurrent ranges of 500 MB, beside etcd.
+    BenchRanges,
     /// Run the benchmarks, beside PostgreSQL, etcd or another binary of Understudy.
     ///
     /// All options are passed to the comparison; `cargo xtask compare --help` lists them.
@@ -135,6 +137,7 @@ fn main() -> Result<ExitCode> {
             cargo::exit_code_of(Command::new(Profile::Dev.binary("understudy")).arg("demo").args(options))
         }
         Task::BenchConsole => bench_console(),
+        Task::BenchRanges => bench_ranges(),
         Task::Compare { options } => compare(&options),
         Task::Soak { options } => {
             prerequisites::for_networks()?;
@@ -191,6 +194,12 @@ fn bench_console() -> Result<ExitCode> {
     let chromium = npm::install_console()?;
     let bench = cargo::build_benchmark()?;
     cargo::exit_code_of(with_server(&bench, &["console"]).arg("--chromium").arg(chromium))
+}
+
+fn bench_ranges() -> Result<ExitCode> {
+    let etcd = prerequisites::etcd::version_3_5()?;
+    let bench = cargo::build_benchmark()?;
+    cargo::exit_code_of(with_server(&bench, &["ranges"]).arg("--etcd").arg(etcd))
 }
 
 /// The targets are tests, so they share the build of `cargo xtask test --all`.
