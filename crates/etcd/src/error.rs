@@ -95,6 +95,9 @@ pub fn translate(error: RpcError) -> Status {
     if error.reason == Reason::KeyLocked {
         return with_advice(error, "try again later, or end it with `understudy prepared`");
     }
+    if error.reason == Reason::ScanExpired {
+        return with_advice(error, "read the range again");
+    }
     counterpart(&error).map_or_else(|| error.into(), Status::from)
 }
 
@@ -117,6 +120,12 @@ fn with_advice(error: RpcError, advice: &str) -> Status {
 /// [`translate`] for an error that is a status already, such as the answer of the primary. Any other status stays as it is.
 pub fn translate_status(status: Status) -> Status {
     RpcError::from_status(&status).as_ref().and_then(counterpart).map_or(status, Status::from)
+}
+
+/// The error in a translated status, if it is about a limit that etcd does not have. Those that etcd has are in its words by then.
+pub fn own_limit(status: &Status) -> Option<RpcError> {
+    RpcError::from_status(status)
+        .filter(|error| matches!(error.reason, Reason::LimitExceeded | Reason::TooManyWatchers))
 }
 
 fn counterpart(error: &RpcError) -> Option<EtcdError> {

@@ -75,6 +75,7 @@ pub fn handler(parts: Parts<'_>) -> Handler {
     let backend = Backend::new(database, telemetry.clone());
 
     let snapshots = snapshot::Snapshots::new(backend.clone(), node);
+    let space = node.space.clone();
     let watch = watch::WatchService::new(backend.clone(), Arc::clone(telemetry.instruments()));
     let services = services!(health;
         AuthServer::new(auth::AuthService::new(backend.clone(), Arc::clone(logins), Arc::clone(users))),
@@ -83,15 +84,18 @@ pub fn handler(parts: Parts<'_>) -> Handler {
         KvServer::new(kv::KvService::new(backend.clone())),
         LeaseServer::new(lease::LeaseService::new(backend.clone())),
         LockServer::new(lock::LockService::new(backend.clone())),
-        MaintenanceServer::new(maintenance::MaintenanceService::new(backend.clone(), admin, snapshots)),
+        MaintenanceServer::new(maintenance::MaintenanceService::new(backend.clone(), admin, snapshots, space)),
     )
+    .wrapping("/etcdserverpb.KV/Range", kv::with_large_answers)
     .with_handler("/etcdserverpb.Watch/Watch", watch.into_handler());
 
     let (leader_changes, has_leader) = tokio::sync::watch::channel(true);
     let following = leader::follow(Arc::clone(&shared.startup), node.view.subscribe(), leader_changes);
     tokio::spawn(stop.clone().run_until_cancelled_owned(following));
     let places = || Arc::new(Semaphore::new(node.config.memory.etcd_streams));
-    let port = EtcdPort { logins: Arc::clone(logins), has_leader, places: places(), keep_alives: places(), stop };
+    let refusals = Arc::clone(backend.database().etcd_refusals());
+    let port =
+        EtcdPort { logins: Arc::clone(logins), has_leader, places: places(), keep_alives: places(), refusals, stop };
 
     let gateway = Gateway {
         admission: Admission::new(Via::EtcdPort, port, services, shared),

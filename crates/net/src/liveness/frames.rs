@@ -6,10 +6,10 @@ pub(crate) const FRAME_HEADER_BYTES: usize = 9;
 const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
 const PING: u8 = 6;
-const CONTINUATION: u8 = 9;
+pub(crate) const CONTINUATION: u8 = 9;
 
 const ACK: u8 = 1;
-const END_HEADERS: u8 = 4;
+pub(crate) const END_HEADERS: u8 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Frames {
