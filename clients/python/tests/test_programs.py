@@ -28,6 +28,11 @@ def test_a_program_reaches_its_end(db, name):
     assert python(Path(__file__).parent / f"programs/{name}.py", check=True).stdout == "done\n"
 
 
+@pytest.mark.parametrize("runtime", ["threads", "greenlets", "asyncio"])
+def test_streams_work_under_the_instrumentation_of_grpc(db, runtime):
+    assert python(Path(__file__).parent / "programs/instrumented.py", runtime, check=True).stdout == "done\n"
+
+
 @pytest.mark.parametrize("name", understudy.asyncio.__all__)
 def test_no_blocking_method_looks_like_a_coroutine(name):
     for _, method in inspect.getmembers(getattr(understudy, name), inspect.isfunction):

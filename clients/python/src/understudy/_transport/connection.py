@@ -7,7 +7,7 @@ from typing import Any
 import grpc
 
 from ..errors import Error, Unavailable
-from . import forks
+from . import forks, tracing
 from .runtime import Runtime
 from .wire import NoAnswer, error_of, messages_of
 
@@ -79,9 +79,13 @@ class Connection:
         if method.startswith("Slots/"):
             # A node that forwards passes these calls on only if it is asked to.
             headers = [*headers, ("understudy-member", "@primary")]
+        if method not in tracing.PERIODIC:
+            headers = headers + tracing.headers()
         try:
             methods = self._methods
             if method not in methods:
+                if is_stream or method in tracing.PERIODIC:
+                    channel = tracing.without_interceptors(channel)
                 kind = channel.unary_stream if is_stream else channel.unary_unary
                 methods[method] = kind(f"/understudy.v1.{method}", None, messages_of(method)[1].FromString)
             return self._runtime.start(methods[method], is_stream, request, timeout=timeout, metadata=headers)
