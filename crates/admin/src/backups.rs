@@ -28,6 +28,7 @@ use understudy_member::directory::disk::format_mib;
 use understudy_member::facts;
 use understudy_member::node::NodeHandles;
 use understudy_member::tasks::TaskProblems;
+use understudy_member::trace;
 use understudy_member::view::NodeView;
 use understudy_net::slots::{SenderSlot, SenderSlots};
 use understudy_rules::members::sources::doubts_new_backup;
@@ -203,6 +204,7 @@ impl Backups {
         report: impl Fn() -> M,
     ) -> Result<BackupManifest, Status> {
         let (mut shutdown_requested, mut space) = (engine.shutdown_requested(), self.space.clone());
+        let span = trace::backup();
         let work = Box::pin(work);
         // This keeps the store open only until the engine must be closed.
         let work = async move {
@@ -224,8 +226,10 @@ impl Backups {
                 Err(self.no_space().into())
             }
         };
+        trace::set_outcome(&span, &outcome);
         match &outcome {
             Ok(done) => {
+                span.record("understudy.backup", done.id.as_str());
                 tracing::info!(id = done.id, at = %done.at, files = done.files.len(), "a base backup is complete")
             }
             Err(status) => tracing::warn!(reason = status.message(), "a base backup failed"),

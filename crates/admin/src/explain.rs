@@ -2,6 +2,7 @@
 
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
+use understudy_member::trace::ElectionTraceId;
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::failover::election::{NoSuccessor, NotWinner, after_failure, last_resort};
@@ -103,7 +104,8 @@ fn history(cluster: &ClusterState) -> v1::HistoryResponse {
     let entries = cluster
         .history
         .iter()
-        .map(|entry| v1::TimelineEntry {
+        .zip(ElectionTraceId::of_history(cluster))
+        .map(|(entry, trace_id)| v1::TimelineEntry {
             timeline: entry.switch.timeline.get(),
             parent: entry.switch.parent.get(),
             switch_lsn: entry.switch.switch_lsn.get(),
@@ -113,6 +115,7 @@ fn history(cluster: &ClusterState) -> v1::HistoryResponse {
             reason: entry.reason.clone(),
             time: Some(convert::timestamp_from_millis(entry.time_ms)),
             outage: cluster.outages_ms.get(&entry.switch.timeline).copied().map(convert::duration_from_millis),
+            trace_id: trace_id.to_string(),
         })
         .collect();
     v1::HistoryResponse { entries }

@@ -23,6 +23,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Action, PerWrite};
+use understudy_member::trace;
 use understudy_rules::access::Caller;
 use understudy_types::{Lsn, TimelineId, WatchExt};
 
@@ -229,6 +230,7 @@ impl Database {
                 Route::None => {}
                 Route::Here(timeline) => record(attempt(Target::Here, open).await, *timeline, parts),
                 Route::Primary(primary) => {
+                    let _span = trace::step("forward");
                     let answers = Box::pin(attempt(Target::Primary(primary.clone()), open));
                     record(forwarder.exchange(primary, deadline, answers).await, primary.timeline(), parts);
                 }

@@ -55,6 +55,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Engine, Item, ReadError};
+use understudy_member::trace;
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, KeyUse, Need};
 use understudy_types::{Lsn, Position, SessionToken, WatchExt};
@@ -156,7 +157,8 @@ impl Database {
         let quota = self.guard.admit_read(caller, "the read", KeyUse::Read(&key), consistency.answered_by())?;
         let key_bytes = key.len();
         let point = self.reads.point("the read", consistency, deadline).await?;
-        let (value, position) = match point.engine.get_cached(&key, point.position.lsn) {
+        let cached = trace::step("store").in_scope(|| point.engine.get_cached(&key, point.position.lsn));
+        let (value, position) = match cached {
             Some(value) => (value, point.position),
             None => self.read_store("the read", &point, consistency, deadline, move |it, at| it.get(&key, at)).await?,
         };
@@ -239,6 +241,7 @@ impl StoreReads {
         read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, RpcError> {
         let _stage = activity::stage(activity::Stage::Read);
+        let _span = trace::step("store");
         let permit = Arc::clone(&self.0).acquire_owned().await.expect("the semaphore is never closed");
         // The permit stays with the read and its result, even if the caller goes away.
         match tokio::task::spawn_blocking(move || (read(), permit)).await {

@@ -10,6 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Engine, Hold, Item, ItemPage, ReadError};
+use understudy_member::trace;
 use understudy_rules::access::{Caller, KeyUse};
 use understudy_store::{KeyRange, Order, PageLimit, Scan, Values};
 use understudy_types::limits::KEY_BYTES_MAX;
@@ -163,7 +164,7 @@ impl RangeRead<'_> {
     async fn read(&mut self, scan: &Scan) -> Result<ItemPage, RpcError> {
         let (position, at, reads) = (self.position, self.position.lsn, &self.database.store_reads);
         let page = if let Some(key) = scan.range.as_single() {
-            let found = match self.engine.get_cached(key, at) {
+            let found = match trace::step("store").in_scope(|| self.engine.get_cached(key, at)) {
                 Some(found) => found,
                 None => {
                     let (engine, key) = (self.engine.clone(), key.clone());
@@ -200,7 +201,7 @@ impl RangeRead<'_> {
         let at = self.position.lsn;
         self.pages_read += 1;
         if self.pages_read <= CACHED_PAGES_MAX
-            && let Some(page) = cached(&self.engine, request, at)
+            && let Some(page) = trace::step("store").in_scope(|| cached(&self.engine, request, at))
         {
             return Ok(page);
         }

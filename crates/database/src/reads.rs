@@ -31,6 +31,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Clock, Engine};
 use understudy_member::mesh::confirmer::{Confirmer, Unconfirmed};
 use understudy_member::mesh::freshness::{Confirmed, Heard, boot_ms};
+use understudy_member::trace;
 use understudy_member::view::NodeView;
 use understudy_rules::reads::reading::{Verdict, Waiting, judge, refusal};
 use understudy_rules::reads::staleness::Freshness;
@@ -212,6 +213,7 @@ impl Reads {
     /// The lease is checked in this call, so the caller must determine its answer before the call: an answer that is
     /// determined later, or a lease that is checked earlier, could be stale (INV-LINEAR).
     pub async fn confirm(&self, operation: &str, timeline: TimelineId, deadline: Instant) -> Result<(), RpcError> {
+        let _span = trace::step("confirm");
         if self.parts.confirmer.holds_lease(timeline) {
             return Ok(());
         }
@@ -312,7 +314,7 @@ impl Reads {
         let mut history = self.parts.history.clone();
         let mut freshness = self.parts.heard.subscribe();
         let mut view = self.parts.view.clone();
-        let mut waiting: Option<SemaphorePermit<'_>> = None;
+        let mut waiting: Option<(SemaphorePermit<'_>, tracing::Span)> = None;
         loop {
             view.mark_unchanged();
             let (mut visible, error) = match self.next_step(operation, consistency, &mut history, &mut freshness)? {
@@ -324,7 +326,7 @@ impl Reads {
                 NextStep::Wait(visible, error) => (visible, error),
             };
             if waiting.is_none() {
-                waiting = Some(self.begin_waiting(operation)?);
+                waiting = Some((self.begin_waiting(operation)?, trace::step("catch up")));
             }
             let changed = tokio::select! {
                 changed = visible.changed() => changed.is_ok(),

@@ -23,6 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::RpcError;
 use understudy_engine::{Hold, Item, ItemPage};
+use understudy_member::trace;
 use understudy_store::{KeyRange, Order, PageLimit, Scan, Values};
 use understudy_types::limits::SCANS_MAX;
 use understudy_types::{Position, SessionToken, WatchExt};
@@ -116,6 +117,7 @@ impl Scans {
             return Pages { first: Some(Err(error)), queued: None, room };
         }
 
+        let span = trace::step("store");
         let may_be_short = request.entries_max.is_none_or(|max| max <= CACHED_ENTRIES_MAX);
         let mut rest = Rest::new(request);
         let first = if may_be_short { read_cached(&reader, &point, &mut rest).map(Ok) } else { None };
@@ -131,6 +133,7 @@ impl Scans {
         tokio::spawn(async move {
             run_until_given_up(&scans, &reader, &range, point, rest, &output).await;
             drop(slot);
+            drop(span);
             output.finish().await;
         });
         Pages { first, queued: Some(queued), room }

@@ -15,6 +15,7 @@
 //! A call of the JSON gateway takes the same steps. A pipeline takes the first two once, and the others for each call in it.
 //! A relayed call takes step 4 only on the member that serves it; a forwarded one takes it on both nodes.
 
+mod span;
 mod stream;
 mod tracking;
 
@@ -59,6 +60,9 @@ pub trait Port: Send + Sync + 'static {
     fn translate(&self, response: Response<Body>) -> Response<Body> {
         response
     }
+
+    /// Gets the answer to a call that its client could have had relayed.
+    fn advise_relay(&self, _response: &mut Response<Body>) {}
 
     /// The default has the words of tonic's decoder, which refuses the messages that no budget counts.
     fn too_large(&self) -> TooLarge {
@@ -131,17 +135,19 @@ impl Admission {
         if self.services.get(method).is_some() { method } else { &UNKNOWN }
     }
 
-    /// Answers a call. The activity and the metrics also see it if it waits or is refused.
+    /// Answers a call. The activity, the metrics and the traces also see it if it waits or is refused.
     pub fn call(self: &Arc<Self>, method: &'static Method, mut request: Request<Body>) -> Reply {
         let this = Arc::clone(self);
         Box::pin(async move {
             let tracked = this.via.api().and_then(|api| tracking::begin(&this.shared.activity, api, method, &request));
             let mut tracked = tracked.unwrap_or_default();
             let mut running = Running::default();
+            let span = span::begin(&this.shared.telemetry, method, request.headers_mut());
 
-            let response = tracked.drive(pin!(this.admit(method, &mut request, &mut running))).await;
-            let response = response.unwrap_or_else(Status::into_http);
+            let response = span.around(tracked.drive(pin!(this.admit(method, &mut request, &mut running)))).await;
+            let mut response = response.unwrap_or_else(Status::into_http);
             this.count(method, &response);
+            span::end(span, method, &mut response);
 
             let lasts = method.streams_answers && this.via.api().is_some();
             Ok(if lasts { response.map(|body| running.with_body(body, tracked)) } else { response })
@@ -213,7 +219,10 @@ impl Admission {
         let trace = trace_of(request.headers());
         request.extensions_mut().insert(Call { caller, forwarding, deadline, room: charge.room(), trace });
 
-        let Ok(response) = handler(std::mem::take(request)).await;
+        let Ok(mut response) = handler(std::mem::take(request)).await;
+        if method.is_relayed && forwarding == Forwarding::IfEnabled {
+            self.port.advise_relay(&mut response);
+        }
         self.port.translate(charge.answered(response))
     }
 

@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 pub use table::{ETCD_STREAM_BYTES_MAX, REQUEST_BYTES_MAX, UNKNOWN};
 use understudy_database::activity::CallKind;
+use understudy_telemetry::calls::Traced;
 
 use crate::budget::{BudgetOf, Kind, Shape};
 
@@ -31,9 +32,11 @@ pub struct Method {
     pub needs_user: bool,
     /// Whether a node passes the call on to the member that its client names.
     pub is_relayed: bool,
+    pub to_primary: ToPrimary,
     pub peers: Peers,
     /// How long it may run before it counts as slow.
     pub duration: CallKind,
+    pub traced: Traced,
 
     /// `None` if neither the request nor the answer is counted.
     pub budget: Option<BudgetOf>,
@@ -57,6 +60,17 @@ pub enum Start {
     /// It is served at once, but a denial becomes `NOT_READY`, because the node's users may be outdated.
     ServedEarly,
     Unaffected,
+}
+
+/// Whether a standby relays a call to the primary although its client names no member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ToPrimary {
+    /// Any node can answer it, or a script may send it to every node, and rely on the refusals of the standbys.
+    Never,
+    /// It only reads.
+    Always,
+    /// The handler decides by the request.
+    ByRequest,
 }
 
 /// Who may make a call on the peer port.
@@ -180,6 +194,18 @@ mod tests {
         assert_eq!(["Kv/Watch", "Slots/Consume", "Pipeline/Run", "Watch/Watch"].map(duration), [CallKind::Endless; 4]);
         assert_eq!(["Kv/Scan", "KV/Put"].map(duration), [CallKind::Short; 2]);
         assert_eq!(["Lock/Lock", "Backup/CreateBackup"].map(duration), [CallKind::Long; 2]);
+    }
+
+    #[test]
+    fn reads_begin_no_trace_and_no_change_is_relayed_unasked() {
+        for row in Method::all() {
+            let is_periodic = row.kind == Kind::KeepAlive || row.budget.is_none() || row.name.ends_with("/Status");
+            assert!(!is_periodic || row.traced == Traced::Never, "{}", row.path);
+
+            let reads = matches!(row.answer, Answer::Read | Answer::Stream) || row.to_primary == ToPrimary::Always;
+            assert!(!reads || row.traced != Traced::BySampler, "{}", row.path);
+            assert!(row.is_relayed || row.to_primary == ToPrimary::Never, "{}", row.path);
+        }
     }
 
     #[test]

@@ -18,6 +18,7 @@ mod act;
 mod archive;
 mod data;
 mod done;
+mod election_trace;
 mod events;
 mod follow;
 mod lead;
@@ -66,6 +67,7 @@ pub(crate) use data::close;
 use act::Pledges;
 use archive::Archiving;
 use data::{DataOpener, Storage};
+use election_trace::ElectionTrace;
 use lead::Leader;
 use observe::Progress;
 use outage::Outage;
@@ -134,6 +136,7 @@ pub struct Agent {
     archiving: Archiving,
     outage: Outage,
     publisher: Publisher,
+    trace: ElectionTrace,
 }
 
 impl Agent {
@@ -165,6 +168,7 @@ impl Agent {
             archiving: Archiving::start(&node),
             outage: Outage::default(),
             publisher: Publisher::default(),
+            trace: ElectionTrace::default(),
             node,
         }
     }
@@ -201,6 +205,7 @@ impl Agent {
                     true
                 }
                 done = self.tasks.next() => {
+                    self.trace_done(&done);
                     self.on_done(done).await?;
                     true
                 }
@@ -281,6 +286,7 @@ impl Agent {
         self.promise_lease();
         if !self.tasks.is_busy() {
             for action in reconcile(&self.node_state(engine), &self.cluster) {
+                self.trace_action(&action);
                 self.act(engine, action).await;
             }
         }
@@ -301,6 +307,7 @@ impl Agent {
         if self.publisher.publish(&self.node.outgoing, report, self.leader.as_ref().and_then(|leader| leader.order)) {
             self.node.confirmer.beat();
         }
+        self.trace_step();
         self.swap_data_if_seeded();
         self.retry_data();
     }

@@ -20,4 +20,5 @@ pub mod machine;
 pub mod mesh;
 pub mod node;
 pub mod tasks;
+pub mod trace;
 pub mod view;

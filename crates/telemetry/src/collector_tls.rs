@@ -9,9 +9,9 @@ use understudy_net::tls::{ClientTls, TlsFiles};
 use understudy_net::{Dialer, Tuning};
 use understudy_types::keyword::strip_prefix;
 
+use crate::otlp::{export_timeout, setting};
+
 const HTTPS_PORT: u16 = 443;
-/// The standard's default. The exporter sets it only on a channel that it builds itself.
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Collectors close connections that ping more often than every five minutes.
 const TUNING: Tuning = Tuning {
     connect_timeout: Duration::from_secs(5),
@@ -23,18 +23,14 @@ const TUNING: Tuning = Tuning {
 
 /// Returns `None` if the endpoint has no TLS. `variable` reads the environment.
 pub(crate) fn channel(endpoint: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Option<Channel>, String> {
-    let setting = |name: &str| {
-        variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
-            .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))
-    };
+    let setting = |name: &str| setting(&variable, name);
     let is_insecure = setting("INSECURE").is_some_and(|text| text.eq_ignore_ascii_case("true"));
     let Some(address) = tls_address(endpoint.trim(), is_insecure)? else { return Ok(None) };
     let path = |name: &str| setting(name).map(PathBuf::from);
     let files =
         TlsFiles { cert: path("CLIENT_CERTIFICATE"), key: path("CLIENT_KEY"), ca: path("CERTIFICATE"), crl: None };
     let tls = ClientTls::load(files).map_err(|error| error.to_string())?;
-    let timeout =
-        setting("TIMEOUT").and_then(|ms| ms.trim().parse().ok()).map_or(EXPORT_TIMEOUT, Duration::from_millis);
+    let timeout = export_timeout(&variable);
     let channel = Dialer::default().with_client_tls(tls).channel_with_timeout(&address, &TUNING, timeout);
     channel.map(Some).map_err(|error| error.to_string())
 }

@@ -4,10 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use opentelemetry::propagation::{Extractor, TextMapPropagator};
 use opentelemetry::trace::{Span, SpanBuilder, SpanKind, Status, Tracer};
 use opentelemetry::{Context, KeyValue};
-use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::Span as SdkSpan;
 use understudy_api::error::RpcError;
 use understudy_api::v1;
@@ -52,6 +50,9 @@ impl Telemetry {
         let instruments = Arc::<Instruments>::default();
         let export = Export::from_environment(ProcessKind::Node { name, id }, &instruments);
         let export = export.inspect_err(|error| tracing::warn!(%error, "running without traces")).unwrap_or_default();
+        if let Some(export) = &export {
+            crate::layer::export_with(export.tracer());
+        }
         let spans = export.as_ref().map(|export| Spans::start(export.tracer().clone(), Arc::clone(&instruments)));
         let stages =
             (metrics || spans.is_some()).then(|| Arc::new(Stages::new(Arc::clone(&instruments), spans.clone())));
@@ -70,6 +71,10 @@ impl Telemetry {
     /// Whether metrics or traces are enabled.
     pub fn is_on(&self) -> bool {
         self.stages.is_some()
+    }
+
+    pub fn has_traces(&self) -> bool {
+        self.spans.is_some()
     }
 
     /// For the walsenders. `None` if neither metrics nor traces are enabled.
@@ -133,7 +138,7 @@ impl NodeObserver for Telemetry {
 
 impl WriteTracer for Spans {
     fn begin(&self, parent: Option<&TraceParent>) -> Option<Box<dyn WriteSpan>> {
-        let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &Headers(parent));
+        let parent = crate::calls::context_of(parent);
         let builder = SpanBuilder::from_name("commit").with_kind(SpanKind::Server);
         let span = self.tracer().build_with_context(builder, &parent);
         if span.span_context().is_sampled() { Some(Box::new(CommitSpan(span))) } else { None }
@@ -151,7 +156,8 @@ impl WriteSpan for CommitSpan {
         self.0.set_attribute(KeyValue::new("rpc.system", "grpc"));
         if let Some(error) = error {
             self.0.set_attribute(KeyValue::new("rpc.grpc.status_code", i64::from(i32::from(error.code()))));
-            self.0.set_status(Status::error(error.message.clone()));
+            // The message may quote a key or a value.
+            self.0.set_status(Status::error(error.reason.as_str()));
         }
         self.0.end();
     }
@@ -166,18 +172,6 @@ impl Drop for ReadTimer {
         if let Some((histogram, began)) = &self.0 {
             histogram.record(began.elapsed());
         }
-    }
-}
-
-struct Headers<'a>(Option<&'a TraceParent>);
-
-impl Extractor for Headers<'_> {
-    fn get(&self, key: &str) -> Option<&str> {
-        self.0?.headers().into_iter().find_map(|(name, value)| (name == key).then_some(value))
-    }
-
-    fn keys(&self) -> Vec<&str> {
-        self.0.into_iter().flat_map(TraceParent::headers).map(|(name, _)| name).collect()
     }
 }
 

@@ -6,6 +6,7 @@
 //! | [`instruments`] | counters and histograms that the node updates while it works |
 //! | [`stages`] | combines the times that the engine's threads report for each commit |
 //! | [`spans`], [`otlp`] | make spans of these times and export them |
+//! | [`calls`], `layer` | the span of a call, and the export of `tracing` spans |
 //! | [`collect`], [`exposition`] | produce the response to a Prometheus scrape |
 //! | [`probes`] | decides the answers to load balancers and supervisors |
 //! | [`log`] | writes the log without waiting for its reader |
@@ -13,14 +14,17 @@
 //! | [`handle`] | the handle that the rest of the node uses |
 //!
 //! This module itself sets up the log: `tracing` events on standard error, as text or JSON. Events are not exported as
-//! traces; spans are made only of recorded times, in [`spans`]. Telemetry never delays a commit.
+//! traces, and spans do not appear in the log. Telemetry never delays a commit.
 
+pub mod calls;
 pub mod collect;
+mod collector_http;
 mod collector_tls;
 mod disk_times;
 pub mod exposition;
 pub mod handle;
 pub mod instruments;
+mod layer;
 pub mod log;
 pub mod otlp;
 pub mod probes;
@@ -36,8 +40,9 @@ use std::io::IsTerminal;
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
+use understudy_member::{audit, trace};
 
 pub use handle::Telemetry;
 
@@ -88,7 +93,7 @@ pub fn parse_filter(filter: &str) -> Result<EnvFilter, FilterError> {
     // `openraft` logs an error for each message to an unreachable node. `understudy_raft` logs the relevant ones.
     // `object_store` logs each retry.
     // A lower level for everything does not hide the audit log; only a directive that names it does.
-    EnvFilter::try_new(format!("openraft=off,object_store=warn,{}=info,{filter}", understudy_member::audit::TARGET))
+    EnvFilter::try_new(format!("openraft=off,object_store=warn,{}=info,{filter},{}=off", audit::TARGET, trace::TARGET))
         .map_err(|error| invalid(format!("{error}; expected {LEVELS}, or a filter like understudy_server=debug,info")))
 }
 
@@ -105,20 +110,21 @@ fn with_our_level(directive: &str) -> String {
     format!("{target}{level}")
 }
 
-/// Writes events to standard error from now on. Does nothing if a subscriber is already installed.
+/// Writes events to standard error from now on, and exports spans if there is a collector. Does nothing if a subscriber is already installed.
 pub fn init(format: LogFormat, filter: &str) -> Result<(), FilterError> {
     let parsed = parse_filter(filter)?;
-    let builder = tracing_subscriber::fmt().with_env_filter(parsed).with_writer(log::standard_error());
-    // The subscriber would write these directly to standard error.
-    let builder = builder.log_internal_errors(false);
-    let installed = match format {
-        LogFormat::Text => builder
-            .with_ansi(std::io::stderr().is_terminal())
-            .fmt_fields(log::EscapedFields)
-            .finish()
-            .with(recent::RecentLayer)
-            .try_init(),
-        LogFormat::Json => builder.json().finish().with(recent::RecentLayer).try_init(),
+    // The layer would write its own errors directly to standard error.
+    let lines = tracing_subscriber::fmt::layer().with_writer(log::standard_error()).log_internal_errors(false);
+    let lines = match format {
+        LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).fmt_fields(log::EscapedFields).boxed(),
+        LogFormat::Json => lines.json().boxed(),
+    };
+    let log = lines.and_then(recent::RecentLayer);
+
+    let registry = tracing_subscriber::registry();
+    let installed = match otlp::endpoint() {
+        Some(_) => registry.with(log.with_filter(parsed)).with(layer::layer()).try_init(),
+        None => registry.with(log).with(parsed).try_init(),
     };
     if installed.is_err() {
         tracing::debug!("a log subscriber is already installed");

@@ -1,4 +1,4 @@
-//! Exports spans over OTLP (gRPC), configured by the standard `OTEL_*` environment variables.
+//! Exports spans over OTLP (gRPC or HTTP), configured by the standard `OTEL_*` environment variables.
 //!
 //! Without an endpoint, nothing is set up. The SDK keeps spans in a bounded queue and exports them in batches from its
 //! own thread. If the collector is unreachable, the spans are dropped, and the log reports this once.
@@ -9,16 +9,19 @@ use std::time::Duration;
 
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider;
-use opentelemetry_otlp::{SpanExporter, WithTonicConfig};
+use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig, WithHttpConfig, WithTonicConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SdkTracer, SdkTracerProvider, SpanData};
 use understudy_types::NodeId;
 
+use crate::collector_http::HttpCollector;
 use crate::instruments::Instruments;
 
 /// The service name if the environment sets none.
 const SERVICE_NAME: &str = "understudy";
+/// The standard's default. The exporter sets it only on a connection that it makes itself.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the process waits at its end for the last spans to be exported.
 const LAST_EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -26,7 +29,7 @@ const LAST_EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 #[error(
     "cannot export traces to {endpoint}: {why}; set OTEL_EXPORTER_OTLP_ENDPOINT to http://host:port or \
-     https://host:port, the gRPC port of an OTLP collector, or unset it"
+     https://host:port, the port of a collector for OTEL_EXPORTER_OTLP_PROTOCOL (by default grpc), or unset it"
 )]
 pub struct ExportError {
     endpoint: String,
@@ -57,11 +60,35 @@ fn variable(name: &str) -> Option<String> {
 }
 
 /// The endpoint for spans; `None` if traces are not enabled.
-fn endpoint() -> Option<String> {
+pub(crate) fn endpoint() -> Option<String> {
     let disabled = variable("OTEL_SDK_DISABLED").is_some_and(|text| text.eq_ignore_ascii_case("true"));
     let none = variable("OTEL_TRACES_EXPORTER").is_some_and(|text| text == "none");
-    let endpoint = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").or_else(|| variable("OTEL_EXPORTER_OTLP_ENDPOINT"));
-    endpoint.filter(|_| !disabled && !none)
+    setting(variable, "ENDPOINT").filter(|_| !disabled && !none)
+}
+
+/// A setting of the exporter: that for traces, or else that for all signals.
+pub(crate) fn setting(variable: impl Fn(&str) -> Option<String>, name: &str) -> Option<String> {
+    variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}")).or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))
+}
+
+pub(crate) fn export_timeout(variable: impl Fn(&str) -> Option<String>) -> Duration {
+    setting(variable, "TIMEOUT").and_then(|ms| ms.trim().parse().ok()).map_or(EXPORT_TIMEOUT, Duration::from_millis)
+}
+
+fn exporter(endpoint: &str) -> Result<SpanExporter, String> {
+    let protocol = setting(variable, "PROTOCOL").map(|text| text.trim().to_ascii_lowercase());
+    let built = match protocol.as_deref().unwrap_or("grpc") {
+        "grpc" => match crate::collector_tls::channel(endpoint, variable)? {
+            Some(channel) => SpanExporter::builder().with_tonic().with_channel(channel).build(),
+            None => SpanExporter::builder().with_tonic().build(),
+        },
+        "http/protobuf" => {
+            let collector = HttpCollector::new(endpoint, variable).map_err(|error| error.to_string())?;
+            SpanExporter::builder().with_http().with_protocol(Protocol::HttpBinary).with_http_client(collector).build()
+        }
+        other => return Err(format!("the protocol {other:?} is neither grpc nor http/protobuf")),
+    };
+    built.map_err(|error| error.to_string())
 }
 
 /// The SDK allocates its whole queue at once, so a mistyped size would abort the process.
@@ -80,18 +107,15 @@ impl Export {
         instruments: &Arc<Instruments>,
     ) -> Result<Option<Self>, ExportError> {
         let Some(endpoint) = endpoint() else { return Ok(None) };
-        let unusable = |why: String| ExportError { endpoint: endpoint.clone(), why };
-        let mut exporter = SpanExporter::builder().with_tonic();
-        if let Some(channel) = super::collector_tls::channel(&endpoint, variable).map_err(unusable)? {
-            exporter = exporter.with_channel(channel);
-        }
-        let exporter = exporter.build().map_err(|error| unusable(error.to_string()))?;
+        let exporter = exporter(&endpoint).map_err(|why| ExportError { endpoint: endpoint.clone(), why })?;
         let exporter = Counted { exporter, instruments: Arc::clone(instruments), failing: AtomicBool::new(false) };
         // The SDK reads the sampler and its limits from the environment.
         let batches = batch_config(variable("OTEL_BSP_MAX_QUEUE_SIZE").as_deref()).build();
         let processor = BatchSpanProcessor::builder(exporter).with_batch_config(batches).build();
-        let provider =
-            SdkTracerProvider::builder().with_resource(resource(process)).with_span_processor(processor).build();
+        let provider = crate::layer::provider(variable("OTEL_TRACES_SAMPLER").as_deref())
+            .with_resource(resource(process))
+            .with_span_processor(processor)
+            .build();
         let tracer = provider.tracer(SERVICE_NAME);
         tracing::info!(%endpoint, "exporting traces");
         Ok(Some(Self { provider, tracer, endpoint }))

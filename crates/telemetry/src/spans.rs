@@ -1,7 +1,7 @@
 //! Makes the spans of traced commits from recorded times.
 //!
 //! ```text
-//! put (client)
+//! the call (see `calls`)
 //! └─ commit (primary)
 //!    ├─ queue          requested -> taken by the sequencer
 //!    ├─ append         taken -> in the WAL
@@ -152,7 +152,7 @@ pub fn trace_context(context: &SpanContext) -> TraceContext {
     }
 }
 
-fn parent(trace: TraceContext) -> Context {
+pub(crate) fn parent(trace: TraceContext) -> Context {
     let TraceContext { trace_id, span_id, flags } = trace;
     let context =
         SpanContext::new(trace_id.into(), span_id.into(), TraceFlags::new(flags), true, TraceState::default());

@@ -1,6 +1,7 @@
 //! With `forward_to_primary`, a plain stub on any node is enough, also during a failover.
 
 mod one_address;
+mod operators;
 mod secure;
 
 use std::sync::Arc;

@@ -1,6 +1,8 @@
 //! Observability: a commit produces one trace across the client, the primary and the standbys, and every node serves
 //! metrics and health endpoints.
 
+mod calls;
+mod elections;
 mod fronts;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,16 +13,22 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::{ports, process};
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
 use opentelemetry::Context;
 use opentelemetry::trace::{FutureExt, SpanContext, TraceContextExt, TraceFlags, TraceState};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
 use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
+use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
+use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 use understudy_client::{Client, Options as ClientOptions};
 use understudy_types::WatchExt;
+
+const COMMIT_CALL: &str = "understudy.v1.Kv/Commit";
 
 /// A span that the collector received.
 #[derive(Debug, Clone)]
@@ -34,8 +42,20 @@ struct Span {
     service: String,
     began_ns: u64,
     ended_ns: u64,
+    attributes: BTreeMap<String, String>,
+    /// The whole message, for searches.
+    text: String,
 }
 
+fn attribute(attribute: KeyValue) -> Option<(String, String)> {
+    match attribute.value?.value {
+        Some(Value::StringValue(text)) => Some((attribute.key, text)),
+        Some(Value::IntValue(number)) => Some((attribute.key, number.to_string())),
+        _ => None,
+    }
+}
+
+#[derive(Clone)]
 struct Collector(watch::Sender<Vec<Span>>);
 
 #[tonic::async_trait]
@@ -56,6 +76,8 @@ impl TraceService for Collector {
             };
             for span in spans.scope_spans.into_iter().flat_map(|scope| scope.spans) {
                 seen.push(Span {
+                    text: format!("{span:?}"),
+                    attributes: span.attributes.into_iter().filter_map(attribute).collect(),
                     trace: span.trace_id,
                     id: span.span_id,
                     parent: span.parent_span_id,
@@ -83,6 +105,38 @@ async fn collector() -> Result<(String, watch::Receiver<Vec<Span>>)> {
     let server = tonic::transport::Server::builder().add_service(TraceServiceServer::new(Collector(all)));
     tokio::spawn(server.serve_with_incoming(incoming));
     Ok((endpoint, seen))
+}
+
+/// The same for the protocol `http/protobuf`.
+async fn http_collector() -> Result<(String, watch::Receiver<Vec<Span>>)> {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    let endpoint = format!("http://{}", listener.local_addr()?);
+    let (all, seen) = watch::channel(Vec::new());
+    let collector = Collector(all);
+    let export = move |body: bytes::Bytes| async move {
+        let request = ExportTraceServiceRequest::decode(body).expect("protobuf");
+        collector.export(Request::new(request)).await.expect("the collector takes everything");
+    };
+
+    let router = axum::Router::new().route("/v1/traces", axum::routing::post(export));
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let service = TowerToHyperService::new(router.clone());
+            tokio::spawn(hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+        }
+    });
+    Ok((endpoint, seen))
+}
+
+/// Three nodes that export to `endpoint`, with `more` variables.
+fn traced_options(dir: &Path, endpoint: &str, more: &[(&str, &str)]) -> Result<Options> {
+    let variables = exporting(endpoint);
+    let variables = variables.each_ref().map(|(name, value)| (*name, value.as_str()));
+    Ok(Options { binary: Some(with_environment(dir, &[&variables, more].concat())?), ..Options::default() })
+}
+
+fn find<'a>(spans: &'a [Span], name: &str, node: &str) -> Option<&'a Span> {
+    spans.iter().find(|span| span.name == name && span.node == node)
 }
 
 /// Writes a script that starts the server binary with these environment variables.
@@ -134,7 +188,8 @@ fn expected(primary: &str, standbys: &[String]) -> BTreeSet<(String, String, Str
     let mut tree: BTreeSet<(String, String, String)> = ["queue", "append", "flush", "send", "apply", "acknowledge"]
         .map(|name| (name.to_owned(), primary.to_owned(), commit.clone()))
         .into();
-    tree.insert(("commit".to_owned(), primary.to_owned(), "the client".to_owned()));
+    tree.insert((COMMIT_CALL.to_owned(), primary.to_owned(), "the client".to_owned()));
+    tree.insert(("commit".to_owned(), primary.to_owned(), format!("{COMMIT_CALL} on {primary}")));
     for standby in standbys {
         for name in ["remote flush", "apply"] {
             tree.insert((name.to_owned(), standby.clone(), format!("send on {primary}")));
@@ -151,9 +206,7 @@ fn now_ns() -> Result<u64> {
 async fn one_commit_is_one_trace_over_all_nodes() -> Result<()> {
     let (endpoint, mut seen) = collector().await?;
     let dir = tempfile::tempdir()?;
-    let variables = exporting(&endpoint);
-    let variables: Vec<(&str, &str)> = variables.iter().map(|(name, value)| (*name, value.as_str())).collect();
-    let options = Options { binary: Some(with_environment(dir.path(), &variables)?), ..Options::default() };
+    let options = traced_options(dir.path(), &endpoint, &[])?;
     let cluster = Cluster::start(&options).await?;
     let primary = cluster.wait_settled().await?;
     let standbys: Vec<String> = cluster.names().into_iter().filter(|name| *name != primary).collect();
@@ -178,7 +231,7 @@ async fn one_commit_is_one_trace_over_all_nodes() -> Result<()> {
     let mut by_name: BTreeMap<&str, Vec<&Span>> = BTreeMap::new();
     spans.iter().for_each(|span| by_name.entry(&span.name).or_default().push(span));
     let commit = by_name["commit"][0];
-    assert_eq!(commit.parent, span.to_be_bytes());
+    assert_eq!(by_name[COMMIT_CALL][0].parent, span.to_be_bytes());
     // All processes use the same clock, which may be adjusted slightly.
     let slack_ns = 5_000_000;
     for span in &spans {
@@ -218,7 +271,7 @@ async fn check_cli_trace(dir: &Path, cluster: &Cluster, seen: &mut watch::Receiv
     let root = |all: &[Span]| all.iter().find(|span| span.name == "put" && span.node.is_empty()).cloned();
     let below = |all: &[Span]| {
         let root = root(all)?;
-        let commit = all.iter().find(|span| span.trace == root.trace && span.name == "commit")?;
+        let commit = all.iter().find(|span| span.trace == root.trace && span.name == COMMIT_CALL)?;
         Some((root, commit.clone()))
     };
     let found = tokio::time::timeout(WAIT_MAX, seen.wait_for(|all| below(all).is_some())).await;

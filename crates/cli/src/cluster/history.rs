@@ -67,7 +67,8 @@ fn table(history: &v1::HistoryResponse) -> String {
     if history.entries.is_empty() {
         return "no timeline yet: the cluster has never had a primary\n".to_owned();
     }
-    let mut grid = Grid::new(&[">TIMELINE", ">FROM", "SWITCH LSN", "SAFE LSN", "PRIMARY", "TIME", ">OUTAGE", "REASON"]);
+    let mut grid =
+        Grid::new(&[">TIMELINE", ">FROM", "SWITCH LSN", "SAFE LSN", "PRIMARY", "TIME", ">OUTAGE", "REASON", "TRACE"]);
     for entry in &history.entries {
         grid.row(vec![
             entry.timeline.to_string(),
@@ -78,6 +79,7 @@ fn table(history: &v1::HistoryResponse) -> String {
             value_or_dash(entry.time),
             value_or_dash(entry.outage.and_then(convert::duration).map(millis_text)),
             entry.reason.clone(),
+            value_or_dash((!entry.trace_id.is_empty()).then_some(&entry.trace_id)),
         ]);
     }
     grid.render()
@@ -100,6 +102,7 @@ mod tests {
             reason: reason.to_owned(),
             time: Some(convert::timestamp_from_millis(951_827_696_789)),
             outage: (parent > 0).then(|| convert::duration_from_millis(412)),
+            trace_id: "3c6e".repeat(parent as usize),
         }
     }
 
@@ -109,9 +112,9 @@ mod tests {
             v1::HistoryResponse { entries: vec![entry(1, 0, "a", "first start"), entry(2, 1, "b", "a is gone")] };
         assert_eq!(
             table(&history),
-            "TIMELINE  FROM  SWITCH LSN  SAFE LSN    PRIMARY  TIME                      OUTAGE  REASON\n       \
-             1     -  0/01000000  -           a        2000-02-29T12:34:56.789Z       -  first start\n       \
-             2     1  0/02000000  0/01000000  b        2000-02-29T12:34:56.789Z  412 ms  a is gone\n"
+            "TIMELINE  FROM  SWITCH LSN  SAFE LSN    PRIMARY  TIME                      OUTAGE  REASON       TRACE\n       \
+             1     -  0/01000000  -           a        2000-02-29T12:34:56.789Z       -  first start  -\n       \
+             2     1  0/02000000  0/01000000  b        2000-02-29T12:34:56.789Z  412 ms  a is gone    3c6e\n"
         );
         assert!(table(&v1::HistoryResponse::default()).contains("no timeline"));
     }

@@ -6,6 +6,7 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_engine::Engine;
+use understudy_member::trace;
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::reads::reading::{Verdict, judge};
 use understudy_types::{Position, WatchExt};
@@ -46,10 +47,12 @@ impl Reads {
         consistency: &Consistency,
         deadline: Instant,
     ) -> Result<(Engine, Position), RpcError> {
+        let span = trace::step("confirm");
         let waiting = self.begin_waiting(operation)?;
         let late = |_| RpcError::not_confirmed(operation, "the primary did not answer this node before the deadline");
         let position = tokio::time::timeout_at(deadline, rounds.position()).await.map_err(late)??;
         drop(waiting);
+        drop(span);
         let until = deadline.min(Instant::now() + CATCH_UP_MAX);
         let (engine, _) = self.wait(operation, &Consistency::At(position), until).await?;
         if let Some(needed) = consistency.position()

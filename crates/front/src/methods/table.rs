@@ -1,12 +1,13 @@
 //! A row for each call. Most rows name a class, and say how they differ from it. [`Method`] explains the columns.
 
 use understudy_database::activity::CallKind::{Endless, Long, Short};
+use understudy_telemetry::calls::Traced;
 use understudy_types::limits::{
     ACCESS_BATCH_BYTES_MAX, CLUSTER_REQUEST_BYTES_MAX, COMMIT_BYTES_MAX, KEY_BYTES_MAX, PIPELINE_MESSAGE_BYTES_MAX,
     WATCH_REQUEST_BYTES_MAX,
 };
 
-use super::{Answer, Method, Peers, Start};
+use super::{Answer, Method, Peers, Start, ToPrimary};
 use crate::budget::{BudgetOf, Kind, SMALL_BYTES_MAX, Shape};
 
 /// The largest commit and its protobuf overhead.
@@ -27,8 +28,10 @@ pub const UNKNOWN: Method = Method {
     start: Start::Unaffected,
     needs_user: false,
     is_relayed: false,
+    to_primary: ToPrimary::Never,
     peers: Peers::Members,
     duration: Endless,
+    traced: Traced::Never,
     budget: None,
     kind: Kind::Other,
     bytes_max: SMALL_BYTES_MAX,
@@ -48,6 +51,7 @@ const APPLICATION: Method = Method {
     needs_user: true,
     peers: Peers::Forwarders,
     duration: Short,
+    traced: Traced::UnderSampledCaller,
     budget: Some(BudgetOf::Clients),
     ..UNKNOWN
 };
@@ -81,8 +85,25 @@ impl Method {
         Self { may_use_reserve: true, ..self }
     }
 
+    const fn change(self) -> Self {
+        Self { traced: Traced::BySampler, ..self }
+    }
+
+    /// If the call writes and has no span, its commit begins a trace.
+    const fn may_only_read(self) -> Self {
+        Self { traced: Traced::UnderSampledCaller, ..self }
+    }
+
+    const fn untraced(self) -> Self {
+        Self { traced: Traced::Never, ..self }
+    }
+
+    const fn asks_primary(self) -> Self {
+        Self { to_primary: ToPrimary::Always, ..self }
+    }
+
     const fn commit(self) -> Self {
-        Self { kind: Kind::Commit, ..self }
+        Self { kind: Kind::Commit, ..self.change() }
     }
 
     /// A commit whose answer can be large.
@@ -96,7 +117,7 @@ impl Method {
 
     /// No limit of other calls applies to it (INV-WAIT).
     const fn keep_alive(self) -> Self {
-        Self { kind: Kind::KeepAlive, ..self.reserve() }
+        Self { kind: Kind::KeepAlive, ..self.reserve().untraced() }
     }
 
     const fn stream(self) -> Self {
@@ -140,9 +161,9 @@ pub(super) const ROWS: &[(&str, Method)] = &[
     ("/understudy.v1.Kv/Watch", DATA.counted_stream().endless().fields(Shape::Flat).bytes(WATCH_REQUEST_BYTES_MAX)),
     ("/understudy.v1.Kv/Commit", DATA.commit().fields(Shape::Flat)),
     ("/understudy.v1.Kv/CommitBatch", DATA.commit().fields(Shape::Batch)),
-    ("/understudy.v1.Kv/Txn", DATA.txn().fields(Shape::WithTxn(2))),
+    ("/understudy.v1.Kv/Txn", DATA.txn().fields(Shape::WithTxn(2)).may_only_read()),
     // Each call in a pipeline is counted by its own row.
-    ("/understudy.v1.Pipeline/Run", APPLICATION.two_way().bytes(PIPELINE_MESSAGE_BYTES_MAX)),
+    ("/understudy.v1.Pipeline/Run", APPLICATION.two_way().bytes(PIPELINE_MESSAGE_BYTES_MAX).untraced()),
     ("/understudy.v1.Leases/Grant", APPLICATION.commit()),
     ("/understudy.v1.Leases/KeepAlive", APPLICATION.keep_alive()),
     ("/understudy.v1.Leases/Revoke", APPLICATION.commit().reserve()),
@@ -150,86 +171,86 @@ pub(super) const ROWS: &[(&str, Method)] = &[
     ("/understudy.v1.Leases/List", APPLICATION.read().reserve()),
     ("/understudy.v1.TwoPhase/Prepare", DATA.txn().fields(Shape::WithTxn(3))),
     // These two and `DropSlot` do not count as commits: the commits that fill that limit may be waiting for them.
-    ("/understudy.v1.TwoPhase/CommitPrepared", DATA.reserve()),
-    ("/understudy.v1.TwoPhase/RollbackPrepared", DATA.reserve()),
+    ("/understudy.v1.TwoPhase/CommitPrepared", DATA.reserve().change()),
+    ("/understudy.v1.TwoPhase/RollbackPrepared", DATA.reserve().change()),
     ("/understudy.v1.TwoPhase/ListPrepared", DATA.read().reserve()),
-    ("/understudy.v1.Revisions/Raise", Method { duration: Long, ..APPLICATION }),
-    ("/understudy.v1.Revisions/Compact", Method { duration: Long, ..APPLICATION }),
+    ("/understudy.v1.Revisions/Raise", Method { duration: Long, ..APPLICATION.change() }),
+    ("/understudy.v1.Revisions/Compact", Method { duration: Long, ..APPLICATION.change() }),
 
     ("/understudy.v1.Slots/CreateSlot", TOOL.commit().fields(Shape::Flat)),
-    ("/understudy.v1.Slots/DropSlot", TOOL.reserve()),
-    ("/understudy.v1.Slots/ListSlots", TOOL.read().reserve()),
+    ("/understudy.v1.Slots/DropSlot", TOOL.reserve().change()),
+    ("/understudy.v1.Slots/ListSlots", TOOL.read().reserve().asks_primary()),
     ("/understudy.v1.Slots/AdvanceSlot", TOOL.keep_alive()),
     ("/understudy.v1.Slots/Consume", TOOL.counted_stream().endless()),
-    ("/understudy.v1.Slots/CopySlot", TOOL.read()),
+    ("/understudy.v1.Slots/CopySlot", TOOL.read().asks_primary()),
     ("/understudy.v1.Usage/KeyUsage", TOOL.counted_stream().reserve()),
     ("/understudy.v1.Usage/NodeUsage", TOOL.reserve()),
     ("/understudy.v1.Undo/ListChanges", TOOL.stream().reserve()),
-    ("/understudy.v1.Undo/UndoChanges", TOOL.stream().reserve()),
+    ("/understudy.v1.Undo/UndoChanges", TOOL.stream().reserve().change()),
     ("/understudy.v1.Undo/FindPosition", TOOL.reserve()),
-    ("/understudy.v1.Subscriptions/CreateSubscription", SUBSCRIPTION.fields(Shape::Batch)),
-    ("/understudy.v1.Subscriptions/WaitForSubscription", SUBSCRIPTION),
-    ("/understudy.v1.Subscriptions/PauseSubscription", SUBSCRIPTION.reserve()),
-    ("/understudy.v1.Subscriptions/DropSubscription", SUBSCRIPTION.reserve()),
-    ("/understudy.v1.Subscriptions/ResumeSubscription", SUBSCRIPTION.fields(Shape::Batch).reserve()),
-    ("/understudy.v1.Subscriptions/ResyncSubscription", SUBSCRIPTION.fields(Shape::Batch).reserve()),
-    ("/understudy.v1.Subscriptions/ListSubscriptions", SUBSCRIPTION.read().reserve()),
-    ("/understudy.v1.Subscriptions/ListConflicts", SUBSCRIPTION.read().reserve()),
+    ("/understudy.v1.Subscriptions/CreateSubscription", SUBSCRIPTION.fields(Shape::Batch).change()),
+    ("/understudy.v1.Subscriptions/WaitForSubscription", SUBSCRIPTION.asks_primary()),
+    ("/understudy.v1.Subscriptions/PauseSubscription", SUBSCRIPTION.reserve().change()),
+    ("/understudy.v1.Subscriptions/DropSubscription", SUBSCRIPTION.reserve().change()),
+    ("/understudy.v1.Subscriptions/ResumeSubscription", SUBSCRIPTION.fields(Shape::Batch).reserve().change()),
+    ("/understudy.v1.Subscriptions/ResyncSubscription", SUBSCRIPTION.fields(Shape::Batch).reserve().change()),
+    ("/understudy.v1.Subscriptions/ListSubscriptions", SUBSCRIPTION.read().reserve().asks_primary()),
+    ("/understudy.v1.Subscriptions/ListConflicts", SUBSCRIPTION.read().reserve().asks_primary()),
 
-    ("/understudy.v1.Cluster/Status", CLUSTER),
+    ("/understudy.v1.Cluster/Status", CLUSTER.untraced()),
     ("/understudy.v1.Cluster/History", CLUSTER),
     ("/understudy.v1.Cluster/Events", CLUSTER),
     ("/understudy.v1.Cluster/Explain", CLUSTER),
     ("/understudy.v1.Cluster/Doctor", CLUSTER),
-    ("/understudy.v1.Cluster/Replication", CLUSTER),
-    ("/understudy.v1.Cluster/Waiting", CLUSTER),
-    ("/understudy.v1.Cluster/CancelWaiting", CLUSTER),
-    ("/understudy.v1.Cluster/Switchover", CLUSTER),
-    ("/understudy.v1.Cluster/ScheduleSwitchover", CLUSTER),
-    ("/understudy.v1.Cluster/Failover", CLUSTER),
-    ("/understudy.v1.Cluster/Promote", CLUSTER),
-    ("/understudy.v1.Cluster/Stop", CLUSTER),
-    ("/understudy.v1.Cluster/AddMember", CLUSTER),
-    ("/understudy.v1.Cluster/RemoveMember", CLUSTER),
-    ("/understudy.v1.Cluster/ReplaceMember", CLUSTER),
-    ("/understudy.v1.Cluster/SetMemberAddress", CLUSTER),
-    ("/understudy.v1.Cluster/CreateRestorePoint", CLUSTER),
-    ("/understudy.v1.Cluster/SwitchSegment", CLUSTER),
+    ("/understudy.v1.Cluster/Replication", CLUSTER.asks_primary()),
+    ("/understudy.v1.Cluster/Waiting", CLUSTER.asks_primary()),
+    ("/understudy.v1.Cluster/CancelWaiting", CLUSTER.change()),
+    ("/understudy.v1.Cluster/Switchover", Method { to_primary: ToPrimary::ByRequest, ..CLUSTER.change() }),
+    ("/understudy.v1.Cluster/ScheduleSwitchover", CLUSTER.change()),
+    ("/understudy.v1.Cluster/Failover", CLUSTER.change()),
+    ("/understudy.v1.Cluster/Promote", CLUSTER.change()),
+    ("/understudy.v1.Cluster/Stop", CLUSTER.change()),
+    ("/understudy.v1.Cluster/AddMember", CLUSTER.change()),
+    ("/understudy.v1.Cluster/RemoveMember", CLUSTER.change()),
+    ("/understudy.v1.Cluster/ReplaceMember", CLUSTER.change()),
+    ("/understudy.v1.Cluster/SetMemberAddress", CLUSTER.change()),
+    ("/understudy.v1.Cluster/CreateRestorePoint", CLUSTER.change()),
+    ("/understudy.v1.Cluster/SwitchSegment", CLUSTER.change()),
     ("/understudy.v1.Cluster/ShowSettings", CLUSTER.fields(Shape::Flat)),
-    ("/understudy.v1.Cluster/SetSettings", CLUSTER.fields(Shape::Flat)),
-    ("/understudy.v1.Members/Admit", CLUSTER),
+    ("/understudy.v1.Cluster/SetSettings", CLUSTER.fields(Shape::Flat).change()),
+    ("/understudy.v1.Members/Admit", CLUSTER.change()),
     ("/understudy.v1.Verification/Verify", CLUSTER.stream()),
-    ("/understudy.v1.Verification/Reseed", CLUSTER),
-    ("/understudy.v1.Sites/Demote", OPERATOR),
-    ("/understudy.v1.Sites/CancelDemotion", OPERATOR),
-    ("/understudy.v1.Sites/Unfence", OPERATOR),
+    ("/understudy.v1.Verification/Reseed", CLUSTER.change()),
+    ("/understudy.v1.Sites/Demote", OPERATOR.change()),
+    ("/understudy.v1.Sites/CancelDemotion", OPERATOR.change()),
+    ("/understudy.v1.Sites/Unfence", OPERATOR.change()),
     // It would otherwise always list itself.
     ("/understudy.v1.Diagnostics/Activity", OPERATOR.endless()),
-    ("/understudy.v1.Diagnostics/EndConnection", OPERATOR),
+    ("/understudy.v1.Diagnostics/EndConnection", OPERATOR.change()),
     ("/understudy.v1.Diagnostics/Bundle", OPERATOR.stream()),
     // The primary starts scheduled backups on other members.
-    ("/understudy.v1.Backup/CreateBackup", Method { peers: Peers::Members, ..BACKUP.stream() }),
+    ("/understudy.v1.Backup/CreateBackup", Method { peers: Peers::Members, ..BACKUP.stream().change() }),
     ("/understudy.v1.Backup/FetchBackup", BACKUP.stream().fields(Shape::Flat)),
     ("/understudy.v1.Backup/ReceiveWal", Method { may_use_reserve: false, ..BACKUP.stream().endless() }),
     ("/understudy.v1.Backup/VerifyBackups", BACKUP.stream()),
     ("/understudy.v1.Backup/ListBackups", BACKUP),
-    ("/understudy.v1.Backup/ExpireBackups", BACKUP),
+    ("/understudy.v1.Backup/ExpireBackups", BACKUP.change()),
 
     ("/understudy.v1.Access/Login", LOGIN),
     // Its refusal only makes a client log in.
     ("/understudy.v1.Access/WhoAmI", Method { start: Start::Unaffected, ..LOGIN }),
     ("/understudy.v1.Access/ShowAccess", ACCESS),
-    ("/understudy.v1.Access/EnableAccess", ACCESS),
-    ("/understudy.v1.Access/SetStrictRights", ACCESS),
-    ("/understudy.v1.Access/SetHostRules", ACCESS),
-    ("/understudy.v1.Access/SetPassword", ACCESS),
-    ("/understudy.v1.Access/RemoveUser", ACCESS),
-    ("/understudy.v1.Access/RemoveRole", ACCESS),
-    ("/understudy.v1.Access/AddUser", ACCESS.fields(Shape::Flat)),
-    ("/understudy.v1.Access/ChangeUser", ACCESS.fields(Shape::Flat)),
-    ("/understudy.v1.Access/AddRole", ACCESS.fields(Shape::Flat)),
-    ("/understudy.v1.Access/ChangeRole", ACCESS.fields(Shape::Flat)),
-    ("/understudy.v1.Access/ChangeAccess", ACCESS.fields(Shape::Batch).bytes(ACCESS_BATCH_BYTES_MAX)),
+    ("/understudy.v1.Access/EnableAccess", ACCESS.change()),
+    ("/understudy.v1.Access/SetStrictRights", ACCESS.change()),
+    ("/understudy.v1.Access/SetHostRules", ACCESS.change()),
+    ("/understudy.v1.Access/SetPassword", ACCESS.change()),
+    ("/understudy.v1.Access/RemoveUser", ACCESS.change()),
+    ("/understudy.v1.Access/RemoveRole", ACCESS.change()),
+    ("/understudy.v1.Access/AddUser", ACCESS.fields(Shape::Flat).change()),
+    ("/understudy.v1.Access/ChangeUser", ACCESS.fields(Shape::Flat).change()),
+    ("/understudy.v1.Access/AddRole", ACCESS.fields(Shape::Flat).change()),
+    ("/understudy.v1.Access/ChangeRole", ACCESS.fields(Shape::Flat).change()),
+    ("/understudy.v1.Access/ChangeAccess", ACCESS.fields(Shape::Batch).bytes(ACCESS_BATCH_BYTES_MAX).change()),
 
     ("/grpc.health.v1.Health/Check", PROBE),
     ("/grpc.health.v1.Health/Watch", PROBE.stream()),
@@ -257,51 +278,51 @@ pub(super) const ROWS: &[(&str, Method)] = &[
     ("/understudy.internal.v1.OwnDiagnostics/Bundle", MEMBER),
 
     ("/etcdserverpb.KV/Range", ETCD_KV.read().json(&["kv/range"])),
-    ("/etcdserverpb.KV/Txn", ETCD_KV.txn().fields(Shape::EtcdTxn).json(&["kv/txn"])),
+    ("/etcdserverpb.KV/Txn", ETCD_KV.txn().fields(Shape::EtcdTxn).may_only_read().json(&["kv/txn"])),
     ("/etcdserverpb.KV/Put", ETCD_KV.txn().json(&["kv/put"])),
     ("/etcdserverpb.KV/DeleteRange", ETCD_KV.txn().json(&["kv/deleterange"])),
-    ("/etcdserverpb.KV/Compact", ETCD_KV.json(&["kv/compaction"])),
+    ("/etcdserverpb.KV/Compact", ETCD_KV.change().json(&["kv/compaction"])),
     ("/etcdserverpb.Watch/Watch", ETCD_SMALL.counted_stream().two_way().etcd_stream().json(&["watch"])),
     ("/etcdserverpb.Lease/LeaseGrant", ETCD_SMALL.commit().json(&["lease/grant"])),
     ("/etcdserverpb.Lease/LeaseKeepAlive", ETCD_SMALL.keep_alive().two_way().etcd_stream().json(&["lease/keepalive"])),
     ("/etcdserverpb.Lease/LeaseRevoke", ETCD_SMALL.commit().json(&["lease/revoke", "kv/lease/revoke"])),
     ("/etcdserverpb.Lease/LeaseTimeToLive", ETCD_SMALL.read().json(&["lease/timetolive", "kv/lease/timetolive"])),
     ("/etcdserverpb.Lease/LeaseLeases", ETCD_SMALL.read().json(&["lease/leases", "kv/lease/leases"])),
-    ("/v3lockpb.Lock/Lock", ETCD_LOCK.etcd_stream().json(&["lock/lock"])),
+    ("/v3lockpb.Lock/Lock", ETCD_LOCK.etcd_stream().change().json(&["lock/lock"])),
     ("/v3lockpb.Lock/Unlock", ETCD_LOCK.commit().json(&["lock/unlock"])),
-    ("/v3electionpb.Election/Campaign", ETCD_LOCK.etcd_stream().json(&["election/campaign"])),
+    ("/v3electionpb.Election/Campaign", ETCD_LOCK.etcd_stream().change().json(&["election/campaign"])),
     ("/v3electionpb.Election/Proclaim", ETCD_LOCK.commit().json(&["election/proclaim"])),
     ("/v3electionpb.Election/Leader", ETCD_LOCK.read().json(&["election/leader"])),
     ("/v3electionpb.Election/Observe", ETCD_LOCK.counted_stream().endless().etcd_stream().json(&["election/observe"])),
     ("/v3electionpb.Election/Resign", ETCD_LOCK.commit().json(&["election/resign"])),
     ("/etcdserverpb.Cluster/MemberList", ETCD_LOGIN.json(&["cluster/member/list"])),
-    ("/etcdserverpb.Cluster/MemberAdd", ETCD_ADMIN.json(&["cluster/member/add"])),
-    ("/etcdserverpb.Cluster/MemberRemove", ETCD_ADMIN.json(&["cluster/member/remove"])),
-    ("/etcdserverpb.Cluster/MemberUpdate", ETCD_ADMIN.json(&["cluster/member/update"])),
-    ("/etcdserverpb.Cluster/MemberPromote", ETCD_ADMIN.json(&["cluster/member/promote"])),
-    ("/etcdserverpb.Maintenance/Status", ETCD_ADMIN.json(&["maintenance/status"])),
+    ("/etcdserverpb.Cluster/MemberAdd", ETCD_ADMIN.change().json(&["cluster/member/add"])),
+    ("/etcdserverpb.Cluster/MemberRemove", ETCD_ADMIN.change().json(&["cluster/member/remove"])),
+    ("/etcdserverpb.Cluster/MemberUpdate", ETCD_ADMIN.change().json(&["cluster/member/update"])),
+    ("/etcdserverpb.Cluster/MemberPromote", ETCD_ADMIN.change().json(&["cluster/member/promote"])),
+    ("/etcdserverpb.Maintenance/Status", ETCD_ADMIN.untraced().json(&["maintenance/status"])),
     ("/etcdserverpb.Maintenance/Alarm", ETCD_ADMIN.json(&["maintenance/alarm"])),
     ("/etcdserverpb.Maintenance/Defragment", ETCD_ADMIN.json(&["maintenance/defragment"])),
     ("/etcdserverpb.Maintenance/Hash", ETCD_ADMIN.json(&["maintenance/hash"])),
     ("/etcdserverpb.Maintenance/HashKV", ETCD_ADMIN.json(&["maintenance/hashkv"])),
     ("/etcdserverpb.Maintenance/Snapshot", ETCD_ADMIN.counted_stream().etcd_stream().json(&["maintenance/snapshot"])),
-    ("/etcdserverpb.Maintenance/MoveLeader", ETCD_ADMIN.json(&["maintenance/transfer-leadership"])),
+    ("/etcdserverpb.Maintenance/MoveLeader", ETCD_ADMIN.change().json(&["maintenance/transfer-leadership"])),
     ("/etcdserverpb.Maintenance/Downgrade", ETCD_ADMIN.json(&["maintenance/downgrade"])),
     ("/etcdserverpb.Auth/Authenticate", ETCD_LOGIN.json(&["auth/authenticate"])),
-    ("/etcdserverpb.Auth/AuthEnable", ETCD_ADMIN.json(&["auth/enable"])),
-    ("/etcdserverpb.Auth/AuthDisable", ETCD_ADMIN.json(&["auth/disable"])),
+    ("/etcdserverpb.Auth/AuthEnable", ETCD_ADMIN.change().json(&["auth/enable"])),
+    ("/etcdserverpb.Auth/AuthDisable", ETCD_ADMIN.change().json(&["auth/disable"])),
     ("/etcdserverpb.Auth/AuthStatus", ETCD_ADMIN.json(&["auth/status"])),
-    ("/etcdserverpb.Auth/UserAdd", ETCD_ADMIN.json(&["auth/user/add"])),
+    ("/etcdserverpb.Auth/UserAdd", ETCD_ADMIN.change().json(&["auth/user/add"])),
     ("/etcdserverpb.Auth/UserGet", ETCD_ADMIN.json(&["auth/user/get"])),
     ("/etcdserverpb.Auth/UserList", ETCD_ADMIN.json(&["auth/user/list"])),
-    ("/etcdserverpb.Auth/UserDelete", ETCD_ADMIN.json(&["auth/user/delete"])),
-    ("/etcdserverpb.Auth/UserChangePassword", ETCD_ADMIN.json(&["auth/user/changepw"])),
-    ("/etcdserverpb.Auth/UserGrantRole", ETCD_ADMIN.json(&["auth/user/grant"])),
-    ("/etcdserverpb.Auth/UserRevokeRole", ETCD_ADMIN.json(&["auth/user/revoke"])),
-    ("/etcdserverpb.Auth/RoleAdd", ETCD_ADMIN.json(&["auth/role/add"])),
+    ("/etcdserverpb.Auth/UserDelete", ETCD_ADMIN.change().json(&["auth/user/delete"])),
+    ("/etcdserverpb.Auth/UserChangePassword", ETCD_ADMIN.change().json(&["auth/user/changepw"])),
+    ("/etcdserverpb.Auth/UserGrantRole", ETCD_ADMIN.change().json(&["auth/user/grant"])),
+    ("/etcdserverpb.Auth/UserRevokeRole", ETCD_ADMIN.change().json(&["auth/user/revoke"])),
+    ("/etcdserverpb.Auth/RoleAdd", ETCD_ADMIN.change().json(&["auth/role/add"])),
     ("/etcdserverpb.Auth/RoleGet", ETCD_ADMIN.json(&["auth/role/get"])),
     ("/etcdserverpb.Auth/RoleList", ETCD_ADMIN.json(&["auth/role/list"])),
-    ("/etcdserverpb.Auth/RoleDelete", ETCD_ADMIN.json(&["auth/role/delete"])),
-    ("/etcdserverpb.Auth/RoleGrantPermission", ETCD_ADMIN.json(&["auth/role/grant"])),
-    ("/etcdserverpb.Auth/RoleRevokePermission", ETCD_ADMIN.json(&["auth/role/revoke"])),
+    ("/etcdserverpb.Auth/RoleDelete", ETCD_ADMIN.change().json(&["auth/role/delete"])),
+    ("/etcdserverpb.Auth/RoleGrantPermission", ETCD_ADMIN.change().json(&["auth/role/grant"])),
+    ("/etcdserverpb.Auth/RoleRevokePermission", ETCD_ADMIN.change().json(&["auth/role/revoke"])),
 ];

@@ -11,6 +11,7 @@ use super::Agent;
 use super::lead::Leader;
 use crate::mesh::freshness::boot_ms;
 use crate::mesh::{Link, MeshEvent, Removed};
+use crate::trace::ElectionTraceId;
 
 impl Agent {
     /// Returns whether the event asks for a step at once.
@@ -62,6 +63,7 @@ impl Agent {
             self.repair.is_wal_gone = false;
             self.repair.postponed = None;
             log_phase(new, self.outage.heard_open == Some(new.timeline()));
+            self.trace_phase(new, self.primary_heard_at());
             self.outage.phase_changed(new, self.primary_heard_at());
         }
         let was_voter = self.cluster.voters().contains(&self.node.me.node_id);
@@ -148,16 +150,17 @@ impl Agent {
 
 /// A switchover prefers a node, and at the start of a cluster no node `had_primary`. Neither deserves a warning.
 fn log_phase(new: &ClusterState, had_primary: bool) {
+    let trace_id = ElectionTraceId::new(new.system_id, new.newest_timeline());
     match (&new.election, new.primary()) {
         (Some(election), _) if had_primary && election.preferred.is_none() => {
-            tracing::warn!(timeline = %election.timeline, reason = %election.reason, "a failover has begun");
+            tracing::warn!(timeline = %election.timeline, reason = %election.reason, %trace_id, "a failover has begun");
         }
         (Some(election), _) => {
-            tracing::info!(timeline = %election.timeline, reason = %election.reason, "an election has begun");
+            tracing::info!(timeline = %election.timeline, reason = %election.reason, %trace_id, "an election has begun");
         }
         (None, Some(entry)) => tracing::info!(
             timeline = %entry.switch.timeline, primary = %new.name_of(entry.node), switch_lsn = %entry.switch.switch_lsn,
-            safe_lsn = %entry.safe_lsn, reason = %entry.reason, "a primary was promoted"
+            safe_lsn = %entry.safe_lsn, reason = %entry.reason, %trace_id, "a primary was promoted"
         ),
         (None, None) => {}
     }

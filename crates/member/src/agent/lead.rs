@@ -14,6 +14,7 @@ use understudy_rules::state::command::{Command, Outcome};
 use understudy_types::{NodeId, command_for, millis, unix_ms};
 
 use super::done::Done;
+use super::election_trace::promotion;
 use super::tasks::{RETRY_INTERVAL, Tasks};
 
 /// The pause after a failed transfer of leadership. During a transfer Raft accepts no commands, so some time must
@@ -76,7 +77,8 @@ impl Leader {
         }
         self.blocked = blocked;
         if let Some(command) = planned.command {
-            self.start(LeaderStep::Proposal, tasks, propose(control.clone(), command));
+            let proposal = promotion(cluster, planned.ranking, propose(control.clone(), command));
+            self.start(LeaderStep::Proposal, tasks, proposal);
         }
         if let Some(to) = planned.transfer_leadership_to.filter(|_| !self.in_progress.contains(&LeaderStep::Proposal)) {
             let transfer = transfer_leadership(control.clone(), to, cluster.name_of(to), self.has_tried_transfer);

@@ -291,6 +291,7 @@ impl Repair {
         let (data_dir, system_id) = (node.config.data_dir.clone(), cluster.system_id);
         let cancel = seeding.cancel.child_token();
         let diverged = seeding.diverged.take();
+        let span = crate::trace::seed(member.name.as_str());
         let order = seeding.order;
         tasks.spawn(async move {
             if let Some((wal, from)) = diverged
@@ -307,6 +308,8 @@ impl Repair {
                 Err(error) => Err(error.to_string()),
             };
             let received = status.get().bytes_received > 0;
+            span.record("understudy.bytes", i64::try_from(status.get().bytes_received).ok());
+            crate::trace::set_outcome(&span, &outcome);
             Done::SeedAttempted(SeedAttempt { source, outcome, received })
         });
     }

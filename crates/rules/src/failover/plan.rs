@@ -29,7 +29,9 @@ use understudy_types::{Feature, NodeId, TimelineId};
 
 pub use self::leadership::is_fit_to_lead;
 pub use self::suspect::{OPEN_MS_MAX, Suspicion, suspect};
-use crate::failover::election::{Blocked, Decision, decide, decide_without_unreachable, is_sealed, primary_end};
+use crate::failover::election::{
+    Blocked, Decision, Ranking, decide, decide_without_unreachable, is_sealed, primary_end,
+};
 use crate::health::assess::Assessment;
 use crate::health::observation::FetchOrder;
 use crate::state::command::Command;
@@ -48,6 +50,8 @@ pub const FIRST_GRACE_MS: u64 = 3_000;
 pub struct Plan {
     /// The command to propose to Raft.
     pub command: Option<Command>,
+    /// With a promotion: why its node has won.
+    pub ranking: Option<Ranking>,
     /// The fetch order to send with every beat, until the plan changes.
     pub fetch_order: Option<FetchOrder>,
     /// Why the current election cannot continue.
@@ -154,7 +158,7 @@ fn election(state: &ClusterState, nodes: &Assessment, unix_time_ms: i64) -> Plan
                 time_ms: unix_time_ms,
                 is_lossy: promotion.is_lossy,
             };
-            Plan { command: Some(command), ..Plan::default() }
+            Plan { command: Some(command), ranking: Some(promotion.ranking), ..Plan::default() }
         }
         Ok(Decision::Fetch { order, .. }) => Plan { fetch_order: Some(order), ..Plan::default() },
         Err(blocked) => Plan { blocked: Some(blocked), ..Plan::default() },

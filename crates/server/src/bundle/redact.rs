@@ -27,7 +27,7 @@ const LINKS: &str = "a and at by for from has in is of on or to was with node me
 
 /// The fields of reports and log lines that begin with a variant of an enum, an id or a version. What follows is redacted.
 const PLAIN_FIELDS: &str = "binary_commit binary_version commit handicap incarnation method mode node_id outcome phase \
-    raft_role role state sync_state system_id task tls_mode version";
+    raft_role role state sync_state system_id task tls_mode trace_id version";
 /// The units of settings whose values are parsed into numbers, choices, node names or addresses.
 const PLAIN_UNITS: &str = "address addresses members number rule size switch time word";
 /// The settings of the unit `text` that are shown. Of commands, paths and URLs, a bundle says only that they are set.

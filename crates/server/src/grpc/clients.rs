@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use http::Request;
 use http::header::AUTHORIZATION;
+use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
 use understudy_admin::access::Logins;
@@ -37,6 +37,10 @@ impl Port for ClientPort {
 
         request.headers_mut().remove(AUTHORIZATION);
         self.relay.enter(method, caller, request)
+    }
+
+    fn advise_relay(&self, response: &mut Response<Body>) {
+        self.relay.advise(response);
     }
 }
 

@@ -11,6 +11,8 @@ use understudy_front::call::{Call, caller};
 use understudy_member::view::NodeView;
 use understudy_types::WatchExt;
 
+use super::forward::relay::PrimaryRelay;
+
 pub struct ClusterService {
     pub admin: Admin,
     pub backups: Backups,
@@ -62,6 +64,12 @@ impl v1::cluster_server::Cluster for ClusterService {
         &self,
         request: Request<v1::SwitchoverRequest>,
     ) -> Result<Response<v1::SwitchoverResponse>, Status> {
+        // With a target, the primary moves only once, even if a script sends the call to every node.
+        if let Some(relay) = request.extensions().get::<PrimaryRelay>().cloned()
+            && !request.get_ref().to.is_empty()
+        {
+            return Ok(Response::new(relay.switchover(request).await?));
+        }
         Ok(Response::new(self.admin.switchover(&caller(&request)?, request.into_inner()).await?))
     }
 

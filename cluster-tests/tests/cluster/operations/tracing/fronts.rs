@@ -83,6 +83,17 @@ fn named<'a>(spans: &'a [Span], name: &str) -> Vec<&'a Span> {
     spans.iter().filter(|span| span.name == name).collect()
 }
 
+/// The nodes of the spans between the only commit and the client; `None` while one is missing.
+fn calls_above_commit(spans: &[Span]) -> Option<Vec<&String>> {
+    let [mut span] = named(spans, "commit")[..] else { return None };
+    let mut nodes = Vec::new();
+    while span.parent != CLIENT_SPAN.to_be_bytes() {
+        span = spans.iter().find(|other| other.id == span.parent)?;
+        nodes.push(&span.node);
+    }
+    Some(nodes)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_through_each_front_is_checked_counted_and_traced() -> Result<()> {
     let (endpoint, mut seen) = collector().await?;
@@ -133,11 +144,13 @@ async fn a_write_through_each_front_is_checked_counted_and_traced() -> Result<()
         front.put(writer, "k", trace).await.context(way.clone())?;
         assert_eq!(commits(&certificates, http).await?, before + 1.0, "{way}");
 
-        let is_complete = |spans: &[Span]| named(spans, "commit").len() == 1 && named(spans, "append").len() == 1;
+        let is_complete = |spans: &[Span]| calls_above_commit(spans).is_some() && named(spans, "append").len() == 1;
         let spans = spans_of(&mut seen, trace, is_complete).await.context(way.clone())?;
         let commit = named(&spans, "commit")[0];
         assert_eq!(commit.node, primary, "{way}");
-        assert_eq!(commit.parent, CLIENT_SPAN.to_be_bytes(), "{way}");
+        let mut nodes = vec![&primary, node];
+        nodes.dedup();
+        assert_eq!(calls_above_commit(&spans), Some(nodes), "{way}");
         assert_eq!(named(&spans, "append")[0].parent, commit.id, "{way}");
     }
 

@@ -14,6 +14,7 @@ use understudy_net::dial::describe;
 use understudy_net::member_channel::is_turned_away;
 use understudy_net::{Dialer, MemberChannel, Tuning};
 use understudy_rules::access::Caller;
+use understudy_telemetry::calls::current_parent;
 use understudy_types::NodeId;
 use understudy_types::text::causes;
 
@@ -60,7 +61,8 @@ impl Link {
     pub fn request<M>(&self, hop: Hop<'_>, trace: Option<&TraceParent>, message: M) -> Result<Request<M>, RpcError> {
         let Caller::Client(credentials) = hop.caller else { return Err(undetermined()) };
 
-        let mut request = Request::from_parts(trace_metadata(trace), Extensions::new(), message);
+        let current = trace.is_none().then(current_parent).flatten();
+        let mut request = Request::from_parts(trace_metadata(trace.or(current.as_deref())), Extensions::new(), message);
         peer::credentials_to_wire(self.forwarder, credentials).insert_into(request.metadata_mut());
         request.set_timeout(hop.deadline.saturating_duration_since(Instant::now()));
         Ok(request)

@@ -6,9 +6,12 @@
 //! | `Access`, health and reflection | serves it, so no password is passed on |
 //! | any other | streams it to the peer port of the member, without decoding or repeating it |
 //!
+//! Some calls go to the [`primary`] even if they name no member.
+//!
 //! The member checks the caller and counts the request against its budget, as if the client had connected there (INV-ACCESS).
 
 mod answer;
+mod primary;
 mod receiver;
 
 use std::collections::BTreeMap;
@@ -39,6 +42,7 @@ use understudy_types::text::causes;
 use understudy_types::{NodeId, WatchExt};
 
 use self::answer::Answer;
+pub use self::primary::PrimaryRelay;
 pub use self::receiver::Relayed;
 use super::link::TUNING;
 use super::peer::credentials_to_wire;
@@ -100,7 +104,9 @@ impl Relay {
         caller: Caller,
         request: &mut Request<Body>,
     ) -> Result<Entry, Status> {
-        let Some(wanted) = request.headers().get(MEMBER_HEADER) else { return Ok(Entry::Serve(caller)) };
+        let Some(wanted) = request.headers().get(MEMBER_HEADER) else {
+            return Ok(self.enter_unnamed(method, caller, request));
+        };
 
         let view = self.view.get();
         match route(&view, wanted.to_str().unwrap_or_default(), method) {

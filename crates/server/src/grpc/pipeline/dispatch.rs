@@ -1,9 +1,10 @@
 //! Begins the work of calls that have arrived together.
 //!
 //! Commits and plain reads that stay on this node share their work. All other calls go to the handler of the unary call,
-//! and so do the calls that have to wait for memory.
+//! and so do the calls that have to wait for memory, and reads that are traced.
 
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +31,7 @@ use understudy_front::deadline::{wait_deadline, wait_limit};
 use understudy_front::methods::Method;
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, KeyUse};
+use understudy_telemetry::calls::CallSpan;
 use understudy_telemetry::handle::ReadTimer;
 use understudy_types::limits;
 
@@ -108,8 +110,9 @@ impl Dispatcher {
             reads: BTreeMap::new(),
         };
         for call in calls {
-            if let Err(error) = self.add(&call, &mut group, work) {
-                self.outbox.answer(ticket(&call), Err(error.into()));
+            let mut span = CallSpan::default();
+            if let Err(error) = self.add(&call, &mut span, &mut group, work) {
+                self.outbox.answer(Ticket { span, ..ticket(&call) }, Err(error.into()));
             }
         }
 
@@ -184,20 +187,33 @@ impl Dispatcher {
         join_all(reads).await;
     }
 
-    /// Adds the call to `group`, or its own work to `work`.
-    fn add<'a>(&'a self, call: &wire::Call, group: &mut Group, work: &Work<'a>) -> Result<(), RpcError> {
+    /// Adds the call to `group`, or its own work to `work`. After an error, `span` has the span of the call.
+    fn add<'a>(
+        &'a self,
+        call: &wire::Call,
+        span: &mut CallSpan,
+        group: &mut Group,
+        work: &Work<'a>,
+    ) -> Result<(), RpcError> {
         let missing = || RpcError::invalid_argument("the call has no request; set get, scan, commit or txn");
         let request = call.request.as_ref().ok_or_else(missing)?;
         let (method, message) = request.unary();
-        let reserved = self.port.budget.reserve_call(method, message)?;
-        let ticket =
-            |reserved| Ticket { id: call.id, path: method.path, _reserved: Some(reserved), room: Room::default() };
-        let headers = Headers::of(call);
+        let mut headers = Headers::of(call);
         let telemetry = &self.port.service.telemetry;
+        *span = CallSpan::begin(telemetry, method.path, method.traced, &mut headers.trace);
+
+        let reserved = self.port.budget.reserve_call(method, message)?;
+        let ticket = |reserved, span| Ticket {
+            id: call.id,
+            path: method.path,
+            _reserved: Some(reserved),
+            room: Room::default(),
+            span,
+        };
         let arrived = group.arrived;
 
         match request {
-            wire::Request::Get(_) if reserved.is_complete() => {
+            wire::Request::Get(_) if reserved.is_complete() && !span.is_sampled() => {
                 let request: v1::GetRequest = decode(message)?;
                 limits::check_key(&request.key)?;
                 let options = request.options.unwrap_or_default();
@@ -207,8 +223,12 @@ impl Dispatcher {
                     let timer = telemetry.read(options.consistency());
                     let mut open = self.open_call(method, Stage::Read, arrived);
                     open.enter(|| note_read(&[KeyUse::Read(&request.key)]));
-                    let reading =
-                        Reading { ticket: ticket(reserved), key: request.key.clone(), _timer: timer, _open: open };
+                    let reading = Reading {
+                        ticket: ticket(reserved, take(span)),
+                        key: request.key.clone(),
+                        _timer: timer,
+                        _open: open,
+                    };
                     group.reads.entry(kind).or_default().push((reading, request.key));
                     return Ok(());
                 }
@@ -219,7 +239,7 @@ impl Dispatcher {
                 open.enter(|| note_write(&write.action));
                 group.commits.push(write);
                 let limit = wait_limit(headers.timeout, group.view.commit_deadline());
-                group.committing.push((ticket(reserved), limit, open));
+                group.committing.push((ticket(reserved, take(span)), limit, open));
                 return Ok(());
             }
             wire::Request::Get(_) | wire::Request::Commit(_) | wire::Request::Txn(_) | wire::Request::Scan(_) => {}
@@ -227,11 +247,12 @@ impl Dispatcher {
 
         let mut open = self.open_call(method, Stage::Admission, arrived);
         let id = call.id;
+        let span = take(span);
         let request = request.detached();
         let caller = group.caller.clone();
         work.push(
             async move {
-                open.drive(pin!(self.single(id, request, reserved, headers, caller))).await;
+                open.drive(pin!(self.single(id, request, reserved, headers, caller, span))).await;
             }
             .boxed(),
         );
@@ -244,7 +265,15 @@ impl Dispatcher {
     }
 
     /// Waits for what `reserved` lacks, and runs the handler of the unary call.
-    async fn single(&self, id: u64, request: wire::Request, mut reserved: Reserved, headers: Headers, caller: Caller) {
+    async fn single(
+        &self,
+        id: u64,
+        request: wire::Request,
+        mut reserved: Reserved,
+        headers: Headers,
+        caller: Caller,
+        span: CallSpan,
+    ) {
         let (method, message) = request.unary();
         let bytes = message.len();
         let deadline = wait_deadline(headers.timeout);
@@ -256,10 +285,9 @@ impl Dispatcher {
             trace: headers.trace,
         };
 
-        let result: Result<Answer, Status> = async {
+        let work = async {
             if !reserved.is_complete() {
-                reserved =
-                    self.port.budget.wait_for_call(method, std::mem::take(&mut reserved), bytes, deadline)?.await?;
+                reserved = self.port.budget.wait_for_call(method, take(&mut reserved), bytes, deadline)?.await?;
             }
             set_stage(Stage::Run);
             let service = &self.port.service;
@@ -273,16 +301,16 @@ impl Dispatcher {
                 }
                 wire::Request::Txn(message) => Answer::Txn(service.answer_txn(&call, decode_owned(message)?).await?),
             })
-        }
-        .await;
-        self.outbox.answer(Ticket { id, path: method.path, _reserved: Some(reserved), room: call.room }, result);
+        };
+        let result: Result<Answer, Status> = span.around(work).await;
+        self.outbox.answer(Ticket { id, path: method.path, _reserved: Some(reserved), room: call.room, span }, result);
     }
 }
 
 /// For a call that is refused at once.
 fn ticket(call: &wire::Call) -> Ticket {
     let path = call.request.as_ref().map_or(PIPELINE_PATH, |request| request.unary().0.path);
-    Ticket { id: call.id, path, _reserved: None, room: Room::default() }
+    Ticket { id: call.id, path, _reserved: None, room: Room::default(), span: CallSpan::default() }
 }
 
 /// Decodes a copy, because a slow call must not keep the whole message in memory.

@@ -23,6 +23,7 @@ use understudy_api::v1::{self, pipeline_answer::Result as Answer};
 use understudy_database::memory::{Account, Grant, Room};
 use understudy_front::budget::{Budget, Reserved};
 use understudy_front::frames::HEADER_BYTES;
+use understudy_telemetry::calls::CallSpan;
 use understudy_telemetry::instruments::Instruments;
 use understudy_types::limits::PIPELINE_CALLS_MAX;
 
@@ -42,6 +43,7 @@ pub(super) struct Ticket {
     pub path: &'static str,
     pub _reserved: Option<Reserved>,
     pub room: Room,
+    pub span: CallSpan,
 }
 
 pub(super) struct Outbox {
@@ -126,9 +128,10 @@ impl Outbox {
         self.unsent.calls.fetch_add(calls, Ordering::AcqRel);
     }
 
-    pub fn answer(&self, ticket: Ticket, result: Result<Answer, Status>) {
+    pub fn answer(&self, mut ticket: Ticket, result: Result<Answer, Status>) {
+        let code = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
+        ticket.span.end(code);
         if let Some(instruments) = &self.instruments {
-            let code = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
             instruments.requests.record(ticket.path.trim_start_matches('/'), code.into());
         }
         let answer = v1::PipelineAnswer { id: ticket.id, result: Some(result.unwrap_or_else(failed)) };
@@ -222,7 +225,10 @@ mod tests {
 
     fn answer(outbox: &Outbox, result: Answer) {
         outbox.expect(1);
-        outbox.answer(Ticket { id: 0, path: "", _reserved: None, room: Room::default() }, Ok(result));
+        outbox.answer(
+            Ticket { id: 0, path: "", _reserved: None, room: Room::default(), span: CallSpan::default() },
+            Ok(result),
+        );
     }
 
     fn value(bytes: usize) -> Answer {
