@@ -3,6 +3,7 @@
 //! | check | rule |
 //! |---|---|
 //! | [`edges`] | dependencies between crates are those of `docs/internals/architecture.md`; some libraries are restricted |
+//! | [`required`] | the libraries on which the product is built are in the binary, and not only in tests |
 //! | [`sizes`] | a source file has at most 600 lines without its tests; there is a warning above 400 |
 //! | [`links`] | every relative link in the documentation leads to an existing file, every `#anchor` to a heading |
 //! | [`invariants`] | every `INV-...` of `docs/internals/invariants.md` occurs in code and in a test; no other id is used |
@@ -16,6 +17,7 @@ mod data_dir;
 mod edges;
 mod invariants;
 mod links;
+mod required;
 mod sizes;
 mod source;
 mod words;
@@ -56,6 +58,7 @@ pub fn run(root: &Path) -> Result<ExitCode> {
         &mut findings,
     )?;
     edges::check_connections(&sources, &mut findings);
+    required::check(&cargo::output(&mut cargo::command(required::TREE))?, &mut findings);
     sizes::check(&sources, &mut findings);
     links::check(root, &sources, &mut findings);
     invariants::check(&sources, &mut findings);
