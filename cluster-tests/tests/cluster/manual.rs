@@ -3,5 +3,6 @@
 mod demo;
 mod disasters;
 mod front_page;
+mod grpcurl;
 pub mod languages;
 mod readme;

@@ -254,7 +254,7 @@ async fn wait_for_replace_command(compose: &Compose, client: &NodeClient, lost: 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs containers, grpcurl"]
+#[ignore = "needs containers, grpcurl, jq"]
 async fn the_examples_in_the_grpcurl_document_work() -> Result<()> {
     let grpcurl = requires::tool("grpcurl", "UNDERSTUDY_GRPCURL")?;
     let compose = Compose::for_test("grpcurl")?;

@@ -42,9 +42,9 @@ async fn the_five_commands_give_their_answers() -> Result<()> {
 
 #[tokio::test]
 #[ignore = "needs grpcurl"]
-async fn the_call_with_grpcurl_gives_its_answer() -> Result<()> {
+async fn the_calls_with_grpcurl_give_their_answers() -> Result<()> {
     let grpcurl = tool("grpcurl", "UNDERSTUDY_GRPCURL")?;
-    replay(6, &format!("grpcurl() {{ '{}' \"$@\"; }}\n", grpcurl.display())).await
+    replay(7, &format!("grpcurl() {{ '{}' \"$@\"; }}\n", grpcurl.display())).await
 }
 
 #[tokio::test]

@@ -86,7 +86,7 @@ pub async fn run_lines(lines: &str, folder: &Path, environment: Vec<(String, Str
 }
 
 /// Starts the cluster of the tutorial, and runs `lines` on it.
-async fn run_on_cluster(lines: &str) -> Result<String> {
+pub async fn run_on_cluster(lines: &str) -> Result<String> {
     let lines = with_free_ports(&format!("{}{SETTLE}{lines}", lines_under(START)?))?;
     let folder = tempfile::tempdir()?;
     run_lines(&lines, folder.path(), Vec::new()).await

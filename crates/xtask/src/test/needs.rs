@@ -85,7 +85,7 @@ impl Provider {
             "HAProxy" => program("haproxy", "-v")?,
             "Prometheus" => program("prometheus", "--version")?,
             "openssl" => program("openssl", "version")?,
-            "age" | "faketime" | "lintian" | "sslscan" | "strace" | "zstd" => program(need, "--version")?,
+            "age" | "faketime" | "jq" | "lintian" | "sslscan" | "strace" | "zstd" => program(need, "--version")?,
 
             "Azurite" => self.pass("UNDERSTUDY_AZURITE", prerequisites::azurite()?),
             "Chromium" => self.pass("UNDERSTUDY_CHROMIUM", npm::install_console()?),
