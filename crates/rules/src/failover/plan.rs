@@ -30,7 +30,9 @@ use understudy_types::{Feature, NodeId, TimelineId};
 
 pub use self::leadership::is_fit_to_lead;
 pub use self::suspect::{OPEN_MS_MAX, Suspicion, suspect};
-use crate::failover::election::{Blocked, Decision, decide, decide_without_unreachable, is_sealed, primary_end};
+use crate::failover::election::{
+    Blocked, Decision, Ranking, decide, decide_without_unreachable, is_sealed, primary_end,
+};
 use crate::failover::exchange_ms_max;
 use crate::failover::outcome::passed_over;
 use crate::health::assess::Assessment;
@@ -55,6 +57,8 @@ pub struct Plan {
     pub command: Option<Command>,
     /// Set if the command promotes another node than the requested one.
     pub passed_over: Option<PassedOver>,
+    /// With a promotion: why its node has won.
+    pub ranking: Option<Ranking>,
     /// The fetch order to send with every beat, until the plan changes.
     pub fetch_order: Option<FetchOrder>,
     /// Why the current election cannot continue.
@@ -168,6 +172,7 @@ fn election(state: &ClusterState, nodes: &Assessment, unix_time_ms: i64) -> Plan
             Plan {
                 command: Some(command),
                 passed_over: passed_over(state, nodes, &promotion.ranking),
+                ranking: Some(promotion.ranking),
                 ..Plan::default()
             }
         }
