@@ -287,6 +287,7 @@ async fn a_benchmark_leaves_the_keys_as_they_were(cluster: &Cluster) -> Result<(
     for kind in ["reads", "commits", "scans"] {
         let report = understudy(cluster, &["bench", kind, "--keys=60", "--duration=10ms", "--rate=1"])?;
         assert_eq!(report[kind]["calls"], 1, "{report}");
+        assert_eq!(report[kind]["failed"], 0, "{report}");
         assert!(report[kind]["p99_ms"].as_f64() > Some(0.0), "{report}");
     }
     assert_eq!(count()?, 1);

@@ -1,30 +1,38 @@
 //! `understudy bench`: writes keys into a new folder, measures calls on them, and deletes them.
 //!
-//! No commit is cancelled, not even after a signal or an error, because it could then arrive after the deletion.
+//! A cancelled commit could arrive after the deletion. So the keys are deleted only if all calls have ended.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use parking_lot::Mutex;
+use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::mpsc::Receiver;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
 use understudy_client::{Client, Commit, DurabilityLevel, Scan};
 use understudy_types::limits::VALUE_BYTES_MAX;
 use understudy_types::{command_for, quoted};
 use understudy_workload::{Latencies, SCAN_KEYS, Schedule, key_in, keys_per_commit, value};
 
 use super::load::signals;
+use super::lock::process::Signals;
 use crate::args::{Output, Span, parse_size};
 use crate::exit::{Exit, repeatable};
 use crate::output::{Grid, print_note, report};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the calls in flight may take after a signal.
+const LAST_CALLS_WAIT: Duration = Duration::from_secs(5);
+/// More than a put needs in the WAL beyond its folder and its value.
+const PUT_OVERHEAD_BYTES: usize = 128;
 const QUANTILES: [(&str, f64); 4] = [("p50_ms", 0.5), ("p90_ms", 0.9), ("p99_ms", 0.99), ("max_ms", 1.0)];
 const MISSING: &str = "keys of the benchmark are missing: a client has deleted them, or a failover has lost them";
 
@@ -88,50 +96,103 @@ struct Bench {
     args: BenchArgs,
     folder: String,
     /// By the kind of call.
-    totals: Mutex<BTreeMap<&'static str, Latencies>>,
+    totals: Mutex<BTreeMap<&'static str, Calls>>,
     /// Since the last line of progress.
     recent: Mutex<Latencies>,
+    interrupted: CancellationToken,
+}
+
+#[derive(Default)]
+struct Calls {
+    begun: u64,
+    succeeded: Latencies,
+}
+
+/// SIGINT and SIGTERM, and unless they are ignored as under `nohup`, SIGHUP and SIGQUIT.
+struct EndSignals {
+    always: Receiver<()>,
+    others: Signals,
+}
+
+impl EndSignals {
+    async fn next(&mut self) {
+        let other = async { while ![Signal::HUP, Signal::QUIT].contains(&self.others.next().await) {} };
+        tokio::select! {
+            _ = self.always.recv() => {}
+            () = other => {}
+        }
+    }
 }
 
 pub async fn run(client: Client, output: Output, args: BenchArgs) -> Result<Exit> {
     let folder = format!("{}{}", args.prefix, Commit::new().id());
     let prefix = format!("{folder}/");
     let removal = command_for(client.system_id().await?, format!("delete --prefix {}", quoted(&prefix)));
-    let bench = Arc::new(Bench { client, args, folder, totals: Mutex::default(), recent: Mutex::default() });
+    let bench = Arc::new(Bench {
+        client,
+        args,
+        folder,
+        totals: Mutex::default(),
+        recent: Mutex::default(),
+        interrupted: CancellationToken::new(),
+    });
     let delete = async || bench.client.delete_prefix(prefix.clone()).await.map_err(repeatable);
     // The folder is empty. This proves that the user can delete the keys, before there are any.
     delete().await.context("cannot write under --prefix")?;
 
-    let mut signals = signals()?;
+    let mut signals = EndSignals { always: signals()?, others: Signals::catch()? };
     print_note(format!("writing {} keys under {prefix}", bench.args.keys));
-    let mut elapsed = Duration::ZERO;
-    let mut outcome = bench.fill(&mut signals).await;
-    if outcome.is_ok() {
-        let began = Instant::now();
-        outcome = bench.measure(&mut signals).await;
-        elapsed = began.elapsed();
-    }
-
-    print_note("deleting the keys");
-    let deleted = tokio::select! {
-        deleted = delete() => deleted,
-        _ = signals.recv() => Err(anyhow!("interrupted")),
+    let mut began = Instant::now();
+    let work = async {
+        bench.fill().await?;
+        began = Instant::now();
+        bench.measure().await
     };
+    let ended = bench.until_signal(work, &mut signals).await;
+    let elapsed = began.elapsed();
+
+    let mut deleted = Err(anyhow!("interrupted"));
+    if ended.is_some() {
+        print_note("deleting the keys");
+        tokio::select! {
+            result = delete() => deleted = result,
+            () = signals.next() => {}
+        }
+    }
     if deleted.is_err() {
         print_note(format!("warning: keys may remain; to delete them, run: {removal}"));
     }
     if !bench.totals.lock().is_empty() {
         bench.print(output, elapsed.as_secs_f64())?;
     }
-    outcome.and(deleted).map(|_| Exit::Done)
+    ended.transpose().and(deleted).map(|_| Exit::Done)
 }
 
 impl Bench {
-    async fn fill(&self, signals: &mut Receiver<()>) -> Result<()> {
-        let step = keys_per_commit(self.args.value_size);
+    /// `None` if calls are still in flight at the second signal, or a while after the first.
+    async fn until_signal(
+        &self,
+        work: impl Future<Output = Result<()>>,
+        signals: &mut EndSignals,
+    ) -> Option<Result<()>> {
+        let mut work = pin!(work);
+        tokio::select! {
+            outcome = &mut work => return Some(outcome),
+            () = signals.next() => self.interrupted.cancel(),
+        }
+        tokio::select! {
+            outcome = work => Some(outcome),
+            () = signals.next() => None,
+            () = sleep(LAST_CALLS_WAIT) => None,
+        }
+    }
+
+    async fn fill(&self) -> Result<()> {
+        // A commit must fit into the smallest WAL segment, where a key with a subscription counts twice.
+        let step = keys_per_commit(self.args.value_size + 2 * self.folder.len() + PUT_OVERHEAD_BYTES);
         let mut shown = Instant::now();
         for first in (0..self.args.keys).step_by(step) {
-            ensure!(signals.try_recv().is_err(), "interrupted");
+            ensure!(!self.interrupted.is_cancelled(), "interrupted");
             if shown.elapsed() >= PROGRESS_INTERVAL {
                 print_note(format!("{first} keys written"));
                 shown = Instant::now();
@@ -142,7 +203,7 @@ impl Bench {
         Ok(())
     }
 
-    async fn measure(self: &Arc<Self>, signals: &mut Receiver<()>) -> Result<()> {
+    async fn measure(self: &Arc<Self>) -> Result<()> {
         let schedule = Arc::new(Schedule::start(self.args.duration.0, self.args.rate));
         let mut tasks: JoinSet<_> =
             (0..self.args.in_flight).map(|_| Arc::clone(self).repeat_calls(Arc::clone(&schedule))).collect();
@@ -153,7 +214,7 @@ impl Bench {
         while !tasks.is_empty() {
             tokio::select! {
                 Some(ended) = tasks.join_next() => outcome = outcome.and(ended?),
-                _ = signals.recv() => outcome = outcome.and(Err(anyhow!("interrupted"))),
+                () = self.interrupted.cancelled(), if outcome.is_ok() => outcome = Err(anyhow!("interrupted")),
                 () = sleep_until(shown + PROGRESS_INTERVAL) => {
                     self.print_progress(began, shown);
                     shown = Instant::now();
@@ -170,7 +231,7 @@ impl Bench {
         while let Some(due) = schedule.next_call().await {
             let kind = self.call().await?;
             let latency = due.elapsed();
-            self.totals.lock().entry(kind).or_default().record(latency);
+            self.totals.lock().entry(kind).or_default().succeeded.record(latency);
             self.recent.lock().record(latency);
         }
         Ok(())
@@ -180,22 +241,29 @@ impl Bench {
     async fn call(&self) -> Result<&'static str> {
         let key = |number| key_in(&self.folder, number);
         let number = fastrand::u64(..self.args.keys);
+        let begin = |kind| {
+            self.totals.lock().entry(kind).or_default().begun += 1;
+            kind
+        };
 
         match (self.args.workload, fastrand::u8(..100)) {
             (Workload::Reads, _) | (Workload::Mix, ..70) => {
+                let kind = begin("reads");
                 self.client.get(key(number)).await?.found.context(MISSING)?;
-                Ok("reads")
+                Ok(kind)
             }
             (Workload::Commits, _) | (Workload::Mix, 70..90) => {
+                let kind = begin("commits");
                 self.put(number..number + 1, self.args.durability).await?;
-                Ok("commits")
+                Ok(kind)
             }
             (Workload::Scans, _) | (Workload::Mix, 90..) => {
+                let kind = begin("scans");
                 let first = number.min(self.args.keys - SCAN_KEYS);
                 let scan = Scan::range(key(first), key(first + SCAN_KEYS)).limit(SCAN_KEYS);
                 let mut entries = self.client.scan(scan).await?;
                 while entries.next().await.transpose()?.is_some() {}
-                Ok("scans")
+                Ok(kind)
             }
         }
     }
@@ -216,19 +284,21 @@ impl Bench {
     }
 
     fn print(&self, output: Output, seconds: f64) -> Result<Exit> {
-        let mut grid = Grid::new(&["KIND", ">CALLS", ">PER SECOND", ">P50", ">P90", ">P99", ">MAX"]);
+        let mut grid = Grid::new(&["KIND", ">CALLS", ">PER SECOND", ">P50", ">P90", ">P99", ">MAX", ">FAILED"]);
         let mut json = json!({ "seconds": seconds });
 
-        for (&kind, latencies) in &*self.totals.lock() {
+        for (&kind, Calls { begun, succeeded: latencies }) in &*self.totals.lock() {
             let calls = latencies.count();
+            let failed = begun - calls;
             let rate = calls as f64 / seconds;
             let mut cells = vec![kind.to_owned(), calls.to_string(), format!("{rate:.0}")];
-            json[kind] = json!({ "calls": calls, "per_second": rate });
+            json[kind] = json!({ "calls": calls, "per_second": rate, "failed": failed });
             for (name, share) in QUANTILES {
                 let ms = latencies.quantile_ms(share);
-                cells.push(format!("{ms:.2} ms"));
+                cells.push(if calls > 0 { format!("{ms:.2} ms") } else { "-".to_owned() });
                 json[kind][name] = ms.into();
             }
+            cells.push(failed.to_string());
             grid.row(cells);
         }
         report(output, &grid.render(), &json)

@@ -1,7 +1,7 @@
 //! `understudy lock`: runs a command while a lock is held.
 
 pub mod args;
-mod process;
+pub mod process;
 
 use std::io::ErrorKind;
 use std::pin::pin;
