@@ -6,7 +6,7 @@
 //! answer are counted as unknown.
 
 use std::collections::HashSet;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -17,12 +17,10 @@ use super::args::LoadArgs;
 use crate::data::load::LoadError;
 use crate::data::load::account::Account;
 use crate::data::load::acks::{Acks, unix_us};
+use crate::data::load::pace::Pace;
 use crate::data::load::progress::{Progress, REDRAW_INTERVAL};
 use crate::data::load::source::{Batch, Record};
 use crate::data::load::write::{Mode, Outcome};
-
-/// The maximum size of keys and values in flight, in bytes. A larger commit is sent when no other one is in flight.
-const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 
 /// A batch with the results of its commits: one for all records, or one for each.
 struct Answered {
@@ -46,10 +44,16 @@ pub struct Pump {
 }
 
 impl Pump {
-    pub fn new(client: Client, args: &LoadArgs, acks: Option<Acks>, progress: Progress) -> Self {
+    pub fn new(client: Client, args: &LoadArgs, timeout: Duration, acks: Option<Acks>, progress: Progress) -> Self {
         Self {
             client,
-            mode: Mode { level: args.durability, if_absent: args.if_absent, series: Series::default() },
+            mode: Mode {
+                level: args.durability,
+                if_absent: args.if_absent,
+                series: Series::default(),
+                pace: Pace::default(),
+                timeout,
+            },
             in_flight_max: usize::from(args.in_flight),
             acks,
             progress,
@@ -114,7 +118,7 @@ impl Pump {
 
     /// Whether `batch` can be sent now: it is within the limits, and none of its keys is in flight.
     fn admits(&self, batch: &Batch) -> bool {
-        let fits = self.in_flight.is_empty() || self.bytes + batch.bytes <= IN_FLIGHT_BYTES_MAX;
+        let fits = self.in_flight.is_empty() || self.bytes + batch.bytes <= self.mode.pace.window_bytes();
         self.in_flight.len() < self.in_flight_max
             && fits
             && !batch.records.iter().any(|record| self.keys.contains(&record.key))

@@ -1,17 +1,23 @@
 //! Writes one batch. Plain commits work with every server; only a batch with a TTL needs a transaction.
 
+use std::time::{Duration, Instant};
+
 use understudy_client::{Client, ClientError, Commit, CommitOutcome, Compare, Reason, Series, Step, Txn, TxnOutcome};
 use understudy_types::{DurabilityLevel, NodeId, Position, RequestId};
 
+use crate::data::load::pace::Pace;
 use crate::data::load::source::{Batch, Record};
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Mode {
     /// `None` means the cluster's default.
     pub level: Option<DurabilityLevel>,
     /// Whether existing keys are skipped.
     pub if_absent: bool,
     pub series: Series,
+    pub pace: Pace,
+    /// The deadline of the client.
+    pub timeout: Duration,
 }
 
 pub struct Written {
@@ -25,26 +31,72 @@ pub struct Written {
 /// `Ok(None)` means that the key existed, with `--if-absent`.
 pub type Outcome = Result<Option<Written>, ClientError>;
 
+/// The records of one commit.
+#[derive(Clone, Copy)]
+struct Part<'a> {
+    records: &'a [Record],
+    /// Of an earlier attempt that may have taken effect.
+    id: Option<RequestId>,
+}
+
+impl Part<'_> {
+    fn after(self, outcome: &Outcome) -> Self {
+        let Err(ClientError::Unknown { request_id, .. }) = outcome else { return self };
+        Self { id: Some(*request_id), ..self }
+    }
+}
+
 impl Mode {
     /// Returns one outcome for all records, or one for each.
     pub async fn write(self, client: &Client, batch: &Batch) -> Vec<Outcome> {
-        let results = if batch.has_ttl {
-            return vec![client.txn(self.txn(&batch.records)).await.map(of_txn)];
+        // An existing key must not prevent the other records, so each record is then a commit.
+        let per_commit = if self.if_absent && !batch.has_ttl { 1 } else { batch.records.len() };
+        let parts: Vec<Part<'_>> = batch.records.chunks(per_commit).map(|records| Part { records, id: None }).collect();
+        let first_sent = Instant::now();
+        let mut last_sent = first_sent;
+        let mut outcomes = self.attempt(client, batch.has_ttl, &parts).await;
+
+        loop {
+            let now = Instant::now();
+            let late: Vec<usize> = (0..outcomes.len()).filter(|index| is_late(&outcomes[*index])).collect();
+            if outcomes.iter().all(Result::is_ok) {
+                self.pace.note_success(batch.bytes, first_sent, now);
+            }
+            // An earlier end is no timeout: an administrator may have cancelled the wait.
+            let has_waited = now - last_sent >= self.timeout / 2;
+            if late.is_empty() || !has_waited || !self.pace.may_repeat(first_sent, last_sent, now) {
+                return outcomes;
+            }
+
+            last_sent = now;
+            let again: Vec<Part<'_>> = late.iter().map(|index| parts[*index].after(&outcomes[*index])).collect();
+            for (index, outcome) in late.into_iter().zip(self.attempt(client, batch.has_ttl, &again).await) {
+                outcomes[index] = outcome;
+            }
+        }
+    }
+
+    async fn attempt(&self, client: &Client, has_ttl: bool, parts: &[Part<'_>]) -> Vec<Outcome> {
+        let first = parts[0];
+        let results = if has_ttl {
+            let txn = first.id.into_iter().fold(self.txn(first.records), Txn::request_id);
+            return vec![client.txn(txn).await.map(of_txn)];
         } else if self.if_absent {
-            client.commit_batch(self.commits_if_absent(&batch.records)).await.unwrap_or_else(|error| vec![Err(error)])
+            let commits = parts.iter().map(|part| self.commit(*part)).collect();
+            client.commit_batch(commits).await.unwrap_or_else(|error| vec![Err(error)])
         } else {
-            vec![client.commit(batch.records.iter().fold(self.new_commit(), put)).await]
+            vec![client.commit(self.commit(first)).await]
         };
         results.into_iter().map(of_commit).collect()
     }
 
-    fn new_commit(&self) -> Commit {
-        self.level.into_iter().fold(self.series.commit(), Commit::level)
-    }
-
-    /// An existing key must not prevent the other records, so each record is a commit.
-    fn commits_if_absent(&self, records: &[Record]) -> Vec<Commit> {
-        records.iter().map(|record| put(self.new_commit(), record).if_absent(record.key.clone())).collect()
+    fn commit(&self, part: Part<'_>) -> Commit {
+        let empty = self.level.into_iter().fold(self.series.commit(), Commit::level);
+        let empty = part.id.into_iter().fold(empty, Commit::request_id);
+        part.records.iter().fold(empty, |commit, Record { key, value, .. }| {
+            let commit = commit.put(key.clone(), value.clone());
+            if self.if_absent { commit.if_absent(key.clone()) } else { commit }
+        })
     }
 
     fn txn(&self, records: &[Record]) -> Txn {
@@ -57,8 +109,9 @@ impl Mode {
     }
 }
 
-fn put(commit: Commit, record: &Record) -> Commit {
-    commit.put(record.key.clone(), record.value.clone())
+/// Whether the commit has timed out.
+fn is_late(outcome: &Outcome) -> bool {
+    matches!(outcome, Err(ClientError::Unavailable { .. } | ClientError::Unknown { .. }))
 }
 
 fn of_commit(result: Result<CommitOutcome, ClientError>) -> Outcome {
@@ -83,10 +136,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_commit_with_an_unknown_outcome_is_repeated_with_its_request_id() {
+        let mode = Mode::default();
+        let part = Part { records: &[], id: None };
+        let request_id = mode.commit(part).id();
+        let unknown = Err(ClientError::Unknown { request_id, position: None, why: String::new() });
+        assert_eq!(mode.commit(part.after(&unknown)).id(), request_id);
+    }
+
+    #[test]
     fn each_record_that_must_be_absent_has_a_request_id_of_its_own() {
         let record = |key: &str| Record { key: key.to_owned().into(), value: "".into(), ttl: None };
-        let commits = Mode { level: None, if_absent: true, series: Series::default() }
-            .commits_if_absent(&["a", "b", "c"].map(record));
+        let mode = Mode { if_absent: true, ..Mode::default() };
+        let commits = ["a", "b", "c"].map(|key| mode.commit(Part { records: &[record(key)], id: None }));
         let ids: HashSet<_> = commits.iter().map(Commit::id).collect();
         assert_eq!(ids.len(), 3);
         assert!(ids.iter().all(|id| id.in_series_of(commits[0].id()) == *id));
