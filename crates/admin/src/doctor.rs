@@ -11,6 +11,7 @@ mod slots;
 mod standbys;
 mod subscriptions;
 mod tasks;
+mod writes;
 
 use understudy_api::convert;
 use understudy_api::status::{describe, not_working};
@@ -78,6 +79,7 @@ pub async fn examine(
     }
     findings.extend(security::of(status, now_ms));
     findings.extend(nodes.iter().copied().filter_map(of_disk));
+    findings.extend(nodes.iter().find_map(|node| writes::of(node.write_queue.as_ref()?)));
     findings.extend(of_clocks(nodes));
     findings.extend(nodes.iter().find_map(|node| of_prepared(&status.system_id, node.prepared.as_ref()?)));
     findings.extend(tasks::of(&status.system_id, nodes));

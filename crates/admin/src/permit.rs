@@ -78,8 +78,8 @@ impl Door {
         is_admin(&self.view.get().cluster) && is_admin(&self.applied.get().state)
     }
 
-    /// Whether the caller may see the prepared transactions of other users.
-    pub fn shows_prepared(&self, caller: &Caller) -> bool {
+    /// Whether the caller may see the prepared transactions and the addresses of other clients.
+    pub fn shows_clients(&self, caller: &Caller) -> bool {
         let is_monitor = |state: &ClusterState| access::check(&state.access, caller, Need::Monitor).is_ok();
         is_monitor(&self.view.get().cluster) && is_monitor(&self.applied.get().state)
     }

@@ -11,6 +11,7 @@ mod primary;
 mod replication;
 mod sites;
 mod waiting;
+mod write_queue;
 
 use understudy_api::error::RpcError;
 use understudy_api::status::show_waiting;
@@ -51,7 +52,8 @@ impl Admin {
         if !self.shows_commands(caller) {
             hide_commands(&mut status);
         }
-        status.prepared = status.prepared.filter(|_| self.door.shows_prepared(caller));
+        status.prepared = status.prepared.filter(|_| self.door.shows_clients(caller));
+        status.write_queue = status.write_queue.filter(|_| self.door.shows_clients(caller));
         Ok(status)
     }
 }
@@ -63,6 +65,7 @@ pub(crate) fn whole_status(node: &NodeHandles) -> v1::StatusResponse {
     status.task_problems = task_problems(&node.problems);
     status.silent_successors = node.mesh.fate.silent.get().iter().map(ToString::to_string).collect();
     status.prepared = view.engine.as_ref().and_then(prepared_status).filter(|prepared| prepared.count > 0);
+    status.write_queue = view.engine.as_ref().and_then(write_queue::status);
     if let Some(primary) = Primary::of(&view, &node.upstream) {
         if let Some(why) = waiting::too_few_connected(&primary).filter(|_| status.writable) {
             (status.writable, status.not_writable_reason) = (false, why);
@@ -368,6 +371,7 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         succeeds: sites::succeeded(cluster),
         replaces: sites::replaced(cluster),
         time: Some(convert::timestamp_from_millis(unix_ms())),
+        write_queue: None,
         flush_time: view.engine.as_ref().map(|engine| convert::duration_message(engine.wal().sync_time())),
     }
 }

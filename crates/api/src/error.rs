@@ -129,6 +129,11 @@ impl RpcError {
             UnknownWhy::Cancelled => "an administrator ended the wait",
             UnknownWhy::Busy => "this node had no memory for the answer",
         };
+        Self::commit_unconfirmed(position, why, cause)
+    }
+
+    /// Like [`Self::commit_outcome_unknown`], with a more exact `cause`.
+    pub fn commit_unconfirmed(position: Option<Position>, why: UnknownWhy, cause: &str) -> Self {
         let place = position.map_or_else(String::new, |position| format!(" at {position}"));
         let message = format!("the commit{place} is unconfirmed: {cause}{RETRY_ADVICE}");
         let error = Self::new(Reason::CommitOutcomeUnknown, message).with("why", why.as_str());

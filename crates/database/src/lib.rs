@@ -79,8 +79,6 @@ pub struct Database {
     eras: revisions::KnownEras,
     counts: ranges::Counts,
     range_bytes_max: usize,
-    /// Writes line up here while the queue of the sequencer is full.
-    queue_turn: tokio::sync::Mutex<()>,
 }
 
 /// The answer to a read of one key.
@@ -124,7 +122,6 @@ impl Database {
             eras,
             counts,
             range_bytes_max,
-            queue_turn: tokio::sync::Mutex::default(),
         }
     }
 

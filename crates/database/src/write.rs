@@ -3,17 +3,16 @@
 //! ```text
 //! write -> here, or at the primary (crate::forward)
 //!            -> begin_writes: span, rights, limits, cluster version, Engine::submit
-//!            -> finish_write: wait, repeat after a lock or a full queue, confirm an error, collect the results
+//!            -> finish_write: wait, repeat after a lock, confirm an error, collect the results
 //! ```
 //!
 //! A stream of writes on the primary, such as a pipeline or a subscription, calls the two halves itself, so that it can begin
 //! further writes while earlier ones wait. The rare steps are boxed, which keeps the future of an ordinary write small.
 
 pub(crate) mod errors;
+mod queued;
 mod repeat;
 mod request;
-
-use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::watch;
@@ -118,9 +117,9 @@ impl Database {
         grouping: Grouping,
         deadline: Instant,
     ) -> WriteResults {
-        // A batch cannot wait later. The rights are checked after the wait, during which the caller may lose a grant.
-        if grouping == Grouping::Batch && self.is_queue_full() {
-            Box::pin(self.wait_for_queue(Duration::ZERO, deadline)).await;
+        // The rights are checked after the wait, during which the caller may lose a grant.
+        if let (Grouping::Batch, Some(first)) = (grouping, requests.first()) {
+            Box::pin(self.wait_for_room(first.flow, deadline)).await?;
         }
 
         let _stage = stage(Stage::Commit);
@@ -189,7 +188,15 @@ impl Database {
         }
 
         let level = request.level.unwrap_or_else(|| view.default_durability(caller));
-        let mut write = Write { request_id: request.request_id, action: action.clone(), author, level, trace };
+        let mut write = Write {
+            request_id: request.request_id,
+            action: action.clone(),
+            author,
+            level,
+            trace,
+            flow: request.flow,
+            is_ordered: grouping == Grouping::Batch,
+        };
         leases::complete_grant(&mut write, view.cluster.version)?;
 
         let returns_items = action.txn().is_some_and(|txn| txn.all_steps().any(Step::returns_items));

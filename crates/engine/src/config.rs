@@ -8,6 +8,7 @@ use understudy_types::limits::QUEUE_BYTES_MAX;
 use understudy_types::{SegmentSize, SystemId};
 
 pub(crate) const RING_BYTES_MAX: usize = 16 << 20;
+const READERS_MAX: usize = 8;
 
 #[derive(Debug, Clone)]
 pub struct EngineConfig {
@@ -15,10 +16,12 @@ pub struct EngineConfig {
     pub data_dir: PathBuf,
     pub system_id: SystemId,
     pub segment_size: SegmentSize,
-    /// Limit for commits that are queued, or appended but not visible, in bytes. Commits beyond it are refused.
+    /// Limit for commits that are appended but not visible, in bytes. Further ones wait in the queue.
     pub queue_bytes_max: u64,
     /// The end of the WAL that is kept in memory for the walsenders, in bytes.
     pub ring_bytes_max: usize,
+    /// The threads that read keys ahead of the sequencer.
+    pub readers_max: usize,
 }
 
 impl EngineConfig {
@@ -30,12 +33,18 @@ impl EngineConfig {
             segment_size: SegmentSize::DEFAULT,
             queue_bytes_max: QUEUE_BYTES_MAX,
             ring_bytes_max: RING_BYTES_MAX,
+            readers_max: READERS_MAX,
         }
     }
 
     #[must_use]
     pub fn with_memory(self, plan: &MemoryPlan) -> Self {
-        Self { queue_bytes_max: plan.queue_bytes, ring_bytes_max: plan.wal_ring_bytes, ..self }
+        Self {
+            queue_bytes_max: plan.queue_bytes,
+            ring_bytes_max: plan.wal_ring_bytes,
+            readers_max: plan.store_reads,
+            ..self
+        }
     }
 
     pub fn wal_dir(&self) -> PathBuf {

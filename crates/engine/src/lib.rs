@@ -75,6 +75,8 @@ pub use txn::{Compare, Deleted, Item, Lifetime, PutMode, Relation, Step, StepRes
 pub use write::async_lag::AsyncLagState;
 pub use write::commit::{Commit, CommitError, Committed, Condition, Precondition, UnknownReason};
 pub use write::markers::RestorePoint;
+pub use write::place::QueuePlace;
+pub use write::queue::QueueSummary;
 pub use write::request::{Action, Author, Executed, Output, Refusal, Write, at_least_on};
 pub use write::revert::{OldState, Revert, Reverted, removed_leases};
 pub use write::submit::{PerWrite, Ticket};

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 use understudy_rules::resources::disk::DiskSpace;
+use understudy_rules::writes::pace::{ApplyMeter, Pressure};
 use understudy_store::Store;
 use understudy_types::{Lsn, Position, WatchExt};
 use understudy_wal::observe::FlushObserver;
@@ -49,6 +50,9 @@ pub(crate) struct Shared {
     pub visible: watch::Sender<Position>,
     /// When the applier began its present batch, including all retries; `None` between batches.
     pub applying_since: Mutex<Option<Instant>>,
+    pub apply_meter: Mutex<ApplyMeter>,
+    /// See [`crate::Engine::set_standby_rate`].
+    pub standby_rate: Mutex<Option<u64>>,
     pub apply_delay: watch::Sender<DelaySetting>,
     /// The time of the first record that waits for the delay. Only the applier changes it.
     pub delayed_time_us: watch::Sender<Option<i64>>,
@@ -125,6 +129,8 @@ impl Shared {
             visible: watch::Sender::new(visible),
             was_read: AtomicBool::new(false),
             applying_since: Mutex::new(None),
+            apply_meter: Mutex::default(),
+            standby_rate: Mutex::default(),
             apply_delay: watch::Sender::default(),
             delayed_time_us: watch::Sender::new(None),
             horizon: watch::Sender::new(horizon),
@@ -297,8 +303,17 @@ impl Shared {
         self.wake_threads();
     }
 
-    /// Size of the WAL that is appended but not visible.
-    pub(crate) fn unconfirmed_bytes(&self) -> u64 {
-        self.wal.end().lsn.saturating_since(self.visible_now().lsn)
+    /// The sequencer adds the unconfirmed bytes, which change with each write.
+    pub(crate) fn pressure(&self, visible: Lsn) -> Pressure {
+        let apply_rate = self.apply_meter.lock().rate();
+        Pressure {
+            unconfirmed_bytes: 0,
+            unconfirmed_bytes_max: self.config.queue_bytes_max,
+            // The safe LSN of a primary is never above its flush LSN.
+            unapplied_bytes: self.safe.get().saturating_since(visible),
+            apply_rate,
+            store_rate: self.store.pace(),
+            standby_rate: *self.standby_rate.lock(),
+        }
     }
 }

@@ -2,11 +2,14 @@
 
 pub(crate) mod async_lag;
 pub(crate) mod commit;
+pub(crate) mod cost;
 pub(crate) mod decider;
 pub(crate) mod draft;
 pub(crate) mod markers;
 pub(crate) mod pending;
+pub(crate) mod place;
 pub(crate) mod queue;
+pub(crate) mod read_ahead;
 pub(crate) mod reply;
 pub(crate) mod request;
 pub(crate) mod revert;

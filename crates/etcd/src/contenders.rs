@@ -131,7 +131,9 @@ struct Place<'a> {
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         let (true, Ok(runtime)) = (self.is_waiting, tokio::runtime::Handle::try_current()) else { return };
-        let (backend, call) = (self.backend.clone(), Call::without_deadline(self.call.caller.clone()));
+        let backend = self.backend.clone();
+        // In the same flow, the deletion cannot pass the write of the key.
+        let call = Call { flow: self.call.flow, ..Call::without_deadline(self.call.caller.clone()) };
         // Each call writes the key, so a late deletion cannot take the key away from a retry that has won meanwhile.
         let is_unchanged = equal(&self.own.key, CompareTarget::Mod, TargetUnion::ModRevision(self.own.mod_revision));
         let leave = txn(Some(is_unchanged), [delete(&self.own.key)]);

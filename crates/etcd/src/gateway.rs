@@ -21,6 +21,7 @@ use tonic::Status;
 use tonic::body::Body;
 use understudy_front::admission::Admission;
 use understudy_front::budget::{Budget, FromGateway, SMALL_BYTES_MAX, SharedReserved};
+use understudy_front::call::flow_of;
 use understudy_front::frames::HEADER_BYTES;
 use understudy_front::methods::Method;
 use understudy_front::services::Reply;
@@ -132,7 +133,8 @@ fn as_grpc(
             headers.insert(name, value);
         }
     }
-    request.map(|body| requests::from_json(body, method, Arc::clone(resources), text))
+    let flow = flow_of(request.extensions());
+    request.map(|body| requests::from_json(body, method, flow, Arc::clone(resources), text))
 }
 
 async fn next_frame(body: &mut Body) -> Result<Option<Frame<Bytes>>, Status> {

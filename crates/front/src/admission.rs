@@ -35,7 +35,7 @@ use understudy_telemetry::Telemetry;
 
 use self::stream::Running;
 use crate::budget::{Budgets, TooLarge, Windows};
-use crate::call::{Call, trace_of};
+use crate::call::{Call, flow_of, trace_of};
 use crate::deadline::{timeout_of, wait_deadline};
 use crate::http2::PEER_WINDOWS;
 use crate::methods::{Method, Start, UNKNOWN};
@@ -211,7 +211,8 @@ impl Admission {
 
         let forwarding = self.via.forwarding(request.headers());
         let trace = trace_of(request.headers());
-        request.extensions_mut().insert(Call { caller, forwarding, deadline, room: charge.room(), trace });
+        let flow = flow_of(request.extensions());
+        request.extensions_mut().insert(Call { caller, flow, forwarding, deadline, room: charge.room(), trace });
 
         let Ok(response) = handler(std::mem::take(request)).await;
         self.port.translate(charge.answered(response))

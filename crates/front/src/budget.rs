@@ -19,7 +19,7 @@
 //! A request gets `NODE_BUSY` only if the queue is full or its deadline has passed, and keep-alives share no limit with other
 //! requests (INV-WAIT). Small messages have limits of their own, so reads and ordinary commits continue while large messages
 //! exhaust theirs. A client that announces a large message but does not send it loses its reservation when the time is over.
-//! The sequencer counts commits again, because its queue has its own limit.
+//! At each limit, the client that holds the most waits longest, or is refused first.
 //!
 //! Commits are counted separately from other requests because they may take long: without a standby, each of them waits
 //! until it is released or `commit_deadline` has passed, so that even a moderate rate of commits would exhaust any
@@ -35,7 +35,8 @@ mod pipelines;
 mod pool;
 mod queue;
 mod requests;
-mod shares;
+mod reserved;
+mod share;
 mod sizes;
 
 use std::collections::BTreeMap;
@@ -53,7 +54,7 @@ pub use pool::{Kind, SMALL_BYTES_MAX};
 use pool::{RequestPool, Waiting};
 pub use queue::Windows;
 use requests::{Counted, CountedBody, Progress};
-pub use shares::Reserved;
+pub use reserved::Reserved;
 pub use sizes::{BudgetOf, Budgets, Limits};
 use tokio::time::Instant;
 use tonic::Status;
@@ -61,9 +62,10 @@ use tonic::body::Body;
 use understudy_api::error::RpcError;
 use understudy_database::memory::{Account, AnswerPool, Grant, Room};
 use understudy_net::listen::Remote;
+use understudy_rules::writes::Flow;
 use understudy_telemetry::instruments::Instruments;
 
-use crate::call::undetermined;
+use crate::call::{flow_of, undetermined};
 use crate::deadline::wait_deadline;
 use crate::frames::HEADER_BYTES;
 use crate::methods::{Answer, Method};
@@ -100,8 +102,8 @@ impl Budget {
     }
 
     /// Waits for the memory of a request that is not a gRPC message yet. The caller must hold no other reservation.
-    pub async fn reserve_text(&self, kind: Kind, bytes: usize) -> Result<Reserved, RpcError> {
-        let mut reserved = Reserved::default();
+    pub async fn reserve_text(&self, kind: Kind, flow: Flow, bytes: usize) -> Result<Reserved, RpcError> {
+        let mut reserved = Reserved::new(flow);
         self.requests.add_message(&mut reserved, kind, bytes, None);
         if reserved.is_complete() {
             return Ok(reserved);
@@ -133,7 +135,7 @@ impl Budget {
             return Ok(Charge { _login: login, request: None, answer });
         }
 
-        let reserved = self.requests.reserve_slot(method.kind);
+        let reserved = self.requests.reserve_slot(method.kind, flow_of(request.extensions()));
         let queued =
             if reserved.is_complete() { None } else { Some(self.requests.enqueue(method.kind, &reserved, 0)?) };
         let held = Arc::new(Mutex::new(reserved));

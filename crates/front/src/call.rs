@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::HeaderMap;
+use http::{Extensions, HeaderMap};
 use tokio::time::Instant;
 use tonic::{Request, Status};
 use understudy_api::error::RpcError;
@@ -12,11 +12,14 @@ use understudy_database::forward::{Forwarding, Origin};
 use understudy_database::memory::Room;
 use understudy_database::write::{TraceParent, WriteRequest, Written};
 use understudy_database::{Database, READ_DEADLINE};
+use understudy_net::listen::Remote;
 use understudy_rules::access::Caller;
+use understudy_rules::writes::Flow;
 
 #[derive(Debug, Clone)]
 pub struct Call {
     pub caller: Caller,
+    pub flow: Flow,
     pub forwarding: Forwarding,
     /// `None` leaves only the limits of the server, which apply to each step.
     pub deadline: Option<Instant>,
@@ -34,7 +37,14 @@ impl Call {
 
     /// For the streams of etcd's API, and for cleaning up after its calls.
     pub fn without_deadline(caller: Caller) -> Self {
-        Self { caller, forwarding: Forwarding::Always, deadline: None, room: Room::default(), trace: None }
+        Self {
+            caller,
+            flow: Flow::Server,
+            forwarding: Forwarding::Always,
+            deadline: None,
+            room: Room::default(),
+            trace: None,
+        }
     }
 
     pub fn origin(&self) -> Origin<'_> {
@@ -57,7 +67,7 @@ impl Call {
         database: &'a Database,
         request: WriteRequest,
     ) -> impl Future<Output = Result<Written, RpcError>> + 'a {
-        let request = WriteRequest { trace: self.trace.clone(), ..request };
+        let request = WriteRequest { trace: self.trace.clone(), flow: self.flow, ..request };
         database.write_one(self.origin(), request, self.within(database.commit_deadline()))
     }
 }
@@ -65,6 +75,12 @@ impl Call {
 /// For a handler that needs nothing else of its [`Call`].
 pub fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     Ok(Call::of(request)?.caller)
+}
+
+/// The connection of the client. For a forwarded request, the peer port has put it among the extensions.
+pub fn flow_of(extensions: &Extensions) -> Flow {
+    let direct = || Remote::of(extensions).map(|remote| Flow::Connection(remote.address));
+    extensions.get().copied().or_else(direct).unwrap_or_default()
 }
 
 pub fn undetermined() -> RpcError {

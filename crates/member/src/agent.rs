@@ -286,7 +286,7 @@ impl Agent {
         }
         let now = Instant::now();
         let report = Arc::new(self.report(engine, now));
-        self.assess(Arc::clone(&report), now);
+        self.assess(engine, Arc::clone(&report), now);
         self.node
             .control
             .set_fit_to_lead(self.repair.seeded().is_none() && is_fit_to_lead(&self.cluster, &self.health));

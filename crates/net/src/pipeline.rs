@@ -80,6 +80,18 @@ impl Pipeline {
         metadata: &MetadataMap,
         open: impl FnOnce(Requests) -> Opening,
     ) -> Option<Result<R::Response, Status>> {
+        self.call_for(0, request, limit, metadata, open).await
+    }
+
+    /// Like [`Self::call`], for a member that forwards the call of the client at `client_port`.
+    pub async fn call_for<R: Pipelined>(
+        &self,
+        client_port: u32,
+        request: &R,
+        limit: Duration,
+        metadata: &MetadataMap,
+        open: impl FnOnce(Requests) -> Opening,
+    ) -> Option<Result<R::Response, Status>> {
         let text = |name: &str| metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();
         let (traceparent, tracestate) = (text("traceparent"), text("tracestate"));
         let bytes = request.encoded_bytes() + traceparent.len() + tracestate.len() + FRAMING_BYTES_MAX;
@@ -90,7 +102,7 @@ impl Pipeline {
             let calls = self.stream(open)?;
             let timeout_ms = millis(limit).max(1);
             let request = Some(request.clone().into_call());
-            calls.push(v1::PipelineCall { id: 0, timeout_ms, traceparent, tracestate, request }, bytes)?
+            calls.push(v1::PipelineCall { id: 0, timeout_ms, traceparent, tracestate, client_port, request }, bytes)?
         };
         let unexpected = || Status::internal("the node has sent no fitting result for a call of the pipeline");
         Some(match outcome.await {

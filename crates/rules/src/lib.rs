@@ -12,6 +12,7 @@
 //! | [`succession`] | whether a copy or a replacement of a cluster is made now, and what the old cluster is told |
 //! | [`members`] | which members vote, which process counts as a member, and where a standby gets its data |
 //! | [`sync`] | which commits may be acknowledged, and how the sync-standby list changes |
+//! | [`writes`] | which write is next, and whether it may enter the WAL now |
 //! | [`reads`] | whether a node may answer a read |
 //! | [`retention`] | which WAL and history are kept, and which node archives them |
 //! | [`resources`] | how memory is divided, and what is refused when a disk fills up or hangs |
@@ -30,3 +31,4 @@ pub mod settings;
 pub mod state;
 pub mod succession;
 pub mod sync;
+pub mod writes;

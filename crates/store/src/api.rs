@@ -297,7 +297,13 @@ pub trait Store: Send + Sync + 'static {
     /// From its next opening on, the store avoids background work that would fail on the damage.
     fn mark_damaged(&self, _what: &str) {}
 
-    /// How long the next [`Store::apply`] should wait, so that background work keeps up. Ignoring it does no harm to the data.
+    /// The bytes a second that a primary should admit, so that background work catches up; `None` if it keeps up. Never blocks.
+    fn pace(&self) -> Option<u64> {
+        None
+    }
+
+    /// How long the next [`Store::apply`] should wait, because the writes have far exceeded the [pace](Store::pace). Ignoring it
+    /// does no harm to the data.
     fn pause(&self) -> Duration {
         Duration::ZERO
     }

@@ -95,6 +95,8 @@ pub struct RocksStore {
     /// Locked while a batch is written, so that batches are written one after the other.
     applied: Mutex<Position>,
     pacer: Mutex<Pacer>,
+    /// A copy for async code, because the pacer may wait for a lock of RocksDB.
+    pace: Mutex<Option<u64>>,
     deletions: Mutex<StoredDeletions>,
     recent_writes: Mutex<RecentWrites>,
     /// Has a lock of its own, so that async code can read it while a write waits.
@@ -151,6 +153,7 @@ impl RocksStore {
             shared,
             applied: Mutex::default(),
             pacer: Mutex::default(),
+            pace: Mutex::default(),
             deletions: Mutex::default(),
             recent_writes: Mutex::new(RecentWrites::new(config.write_buffer_bytes)),
             last_time_us: Mutex::default(),
@@ -379,7 +382,7 @@ impl Store for RocksStore {
         // A damaged store has no compactions to wait for.
         if self.sweeper.is_some() {
             let counted = self.pacer.lock().count_write(&self.db, batch.size_in_bytes(), now);
-            counted.map_err(self.failed("count the L0 files"))?;
+            *self.pace.lock() = counted.map_err(self.failed("count the L0 files"))?;
         }
         let stopped = write(&self.db, batch).map_err(self.failed("apply records"))?;
         self.deletions.lock().note_written();
@@ -402,6 +405,10 @@ impl Store for RocksStore {
 
     fn mark_damaged(&self, what: &str) {
         damage::mark(&self.dir, what);
+    }
+
+    fn pace(&self) -> Option<u64> {
+        *self.pace.lock()
     }
 
     fn pause(&self) -> Duration {

@@ -16,13 +16,14 @@ use understudy_database::Database;
 use understudy_database::write::{Grouping, WriteRequest};
 use understudy_engine::{Action, Cursor, Engine, FirstCopy, KeyChange, Merge, Part, Receipt, SLOT_STEP_BYTES};
 use understudy_rules::access::Caller;
+use understudy_rules::writes::Flow;
 use understudy_types::Position;
 
 use crate::live::{Worker, is_copied};
 use crate::trouble::Trouble;
 use crate::wire;
 
-/// Nothing more is read from the source while this much is in flight. It is a small part of the smallest commit queue.
+/// Nothing more is read from the source while this much is in flight.
 const PENDING_BYTES_MAX: usize = 4 << 20;
 /// What a step and a change count beyond keys and values. This limits their number.
 const STEP_BYTES: usize = 512;
@@ -137,7 +138,7 @@ impl<'a> Pipeline<'a> {
             receipts,
             has_tally,
         };
-        WriteRequest::new(Action::Merge(Arc::new(merge)))
+        WriteRequest { flow: Flow::Subscription(merge.id), ..WriteRequest::new(Action::Merge(Arc::new(merge))) }
     }
 }
 

@@ -86,7 +86,7 @@ impl Trouble {
                 bytes_text(fact("needed_bytes").parse().unwrap_or(0))
             ))
         } else if reason == Reason::QueueFull {
-            Self::Passing("the commit queue of this cluster is full; check its standbys and its load".to_owned())
+            Self::Passing("commits wait long in the queue of this cluster; understudy doctor says why".to_owned())
         } else {
             Self::Passing(one_line(&cut(&error.message, CAUSE_CHARS_MAX)))
         }

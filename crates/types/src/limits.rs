@@ -66,9 +66,9 @@ pub const WAITING_LOGINS_MAX: usize = 512;
 pub const ADDRESS_LOGINS_MAX: usize = 64;
 /// A file with certificates, a key, or revocation lists.
 pub const TLS_FILE_BYTES_MAX: usize = 16 << 20;
-/// Pending commits on a primary: queued, or appended and not yet visible.
+/// Pending commits on a primary: appended and not yet visible.
 pub const QUEUE_BYTES_MAX: u64 = 64 << 20;
-/// The number of pending commits on a primary, whatever their size.
+/// The number of queued commits on a primary from which batches wait.
 pub const QUEUE_COMMITS_MAX: usize = 65_536;
 /// Concurrent scans on one node.
 pub const SCANS_MAX: usize = 256;
@@ -249,12 +249,12 @@ pub const LIMITS: &[Limit] = &[
     Limit {
         what: "bytes of pending commits on a primary",
         most: Bound::Bytes(QUEUE_BYTES_MAX),
-        doc: "Queued, or appended and not yet visible; further ones wait",
+        doc: "Appended and not yet visible; further ones wait in the queue",
     },
     Limit {
-        what: "pending commits on a primary",
+        what: "queued commits on a primary",
         most: Bound::Count(QUEUE_COMMITS_MAX as u64),
-        doc: "Whatever their size; further ones wait",
+        doc: "Further batches wait; from half of it on, those of clients with queued commits",
     },
     Limit {
         what: "commit requests in progress on a node",

@@ -18,9 +18,10 @@ use understudy_database::write::{WriteRequest, Written, random_request_id};
 use understudy_engine::{Action, Engine, OldState, Revert, Reverted, removed_leases};
 use understudy_member::audit;
 use understudy_rules::access::Caller;
+use understudy_rules::writes::Flow;
 use understudy_store::KeySet;
 use understudy_subscriber::Workers;
-use understudy_types::{LeaseId, Lsn, Position, RequestId, run_blocking};
+use understudy_types::{LeaseId, Lsn, Position, RequestId, WatchExt, run_blocking};
 use understudy_wal::{DecodedRecord, Expiry, Record, max_commit_bytes};
 
 use super::key_history::Fate;
@@ -224,12 +225,17 @@ impl Undo {
 
     async fn write(&self, revert: Revert, series: RequestId) -> Result<Written, RpcError> {
         let request_id = Some(random_request_id()?.in_series_of(series));
-        let request = WriteRequest { request_id, ..WriteRequest::new(Action::Revert(Arc::new(revert))) };
+        let request =
+            WriteRequest { request_id, flow: Flow::Undo, ..WriteRequest::new(Action::Revert(Arc::new(revert))) };
+        let visible = || self.database.view().engine.as_ref().map(|engine| engine.visible().get());
         loop {
+            let before = visible();
             let origin = Origin { caller: &self.caller, forwarding: Forwarding::Never };
             let deadline = Instant::now() + self.database.commit_deadline();
             match self.database.write_one(origin, request.clone(), deadline).await {
                 Err(error) if error.reason == Reason::RateLimited => sleep(RATE_LIMIT_PAUSE).await,
+                // It has waited behind other clients, and the cluster makes progress.
+                Err(error) if error.reason == Reason::QueueFull && visible() != before => {}
                 written => return written,
             }
         }

@@ -141,6 +141,22 @@ async fn a_write_that_has_waited_for_a_lock_needs_its_grant_again() {
     safe.abort();
 }
 
+/// INV-RIGHTS
+#[tokio::test]
+async fn a_write_leaves_the_queue_when_its_grant_is_revoked() {
+    let node = Node::primary();
+    let database = database(&node, RateLimits::default());
+    let _pause = node.engine.pause_commits();
+    let app = app();
+    let mut begun = database.begin_writes(&app, &[put("a"), put("a")], Grouping::Batch).unwrap();
+
+    node.set_access(Access { roles: Default::default(), ..Access::clone(&database.view().cluster.access) });
+    for result in database.finish_writes(&app, &mut begun, deadline()).await {
+        assert_eq!(reason(result), Some(Reason::PermissionDenied));
+    }
+    assert_eq!(node.engine.queue_summary(), None);
+}
+
 #[tokio::test]
 async fn a_user_at_its_limit_keeps_its_lease_alive() {
     let rig = Rig::new().await;

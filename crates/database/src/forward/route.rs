@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use understudy_member::view::NodeView;
 use understudy_rules::access::Caller;
 use understudy_rules::state::{ClusterState, Member};
+use understudy_rules::writes::Flow;
 use understudy_types::{NodeId, SystemId, TimelineId};
 
 /// Whether a request may go to another node, and wait through a failover.
@@ -83,7 +84,7 @@ impl Primary {
     }
 
     pub fn hop<'a>(&'a self, caller: &'a Caller, deadline: Instant) -> Hop<'a> {
-        Hop { primary: self, caller, deadline }
+        Hop { primary: self, caller, deadline, flow: Flow::Server }
     }
 }
 
@@ -99,4 +100,6 @@ pub struct Hop<'a> {
     pub primary: &'a Primary,
     pub caller: &'a Caller,
     pub deadline: Instant,
+    /// Only writes name their connection.
+    pub flow: Flow,
 }

@@ -60,7 +60,7 @@ impl Database {
             CommitError::Refused(refusal) => refusal_error(&refusal),
             CommitError::RequestIdReused { request_id, position } => RpcError::request_id_reused(request_id, position),
             CommitError::QueueFull { bytes_max, .. } => {
-                RpcError::queue_full(usize::try_from(bytes_max).unwrap_or(usize::MAX))
+                RpcError::new(Reason::QueueFull, error.to_string()).with("limit_bytes", bytes_max)
             }
             CommitError::NoSpace { free_bytes, needed_bytes } => {
                 let view = self.reads.view().get();
@@ -69,6 +69,9 @@ impl Database {
             CommitError::Invalid(error) => error.into(),
             error @ CommitError::NotDecided { .. } => RpcError::not_ready("a commit", &error.to_string()),
             CommitError::Unknown { position, why } => {
+                if let (UnknownReason::Deadline, Some(cause)) = (why, self.own_delay(position)) {
+                    return RpcError::commit_unconfirmed(position, UnknownWhy::Deadline, cause);
+                }
                 let why = match why {
                     UnknownReason::Deadline => UnknownWhy::Deadline,
                     UnknownReason::StepDown => UnknownWhy::StepDown,
@@ -78,6 +81,20 @@ impl Database {
                 RpcError::commit_outcome_unknown(position, why)
             }
         }
+    }
+
+    /// The stage of this node in which the commit at `position` waits; `None` if it waits for other nodes.
+    fn own_delay(&self, position: Option<Position>) -> Option<&'static str> {
+        let Some(Position { lsn, .. }) = position else {
+            return Some("the primary was still checking it at its deadline");
+        };
+        let view = self.view();
+        let engine = view.engine.as_ref()?;
+        if engine.wal().flushed().get() < lsn {
+            return Some("the disk of the primary did not flush it before its deadline");
+        }
+        let is_unapplied = engine.visible().get().lsn < lsn && lsn <= engine.safe().get();
+        is_unapplied.then_some("the store of the primary did not apply it before its deadline")
     }
 }
 

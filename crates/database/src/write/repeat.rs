@@ -1,10 +1,10 @@
-//! Repeats a write while a prepared transaction locks its keys, or while the queue is full (INV-WAIT).
+//! Repeats a write while a prepared transaction locks its keys (INV-WAIT).
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use understudy_api::error::RpcError;
-use understudy_engine::{CommitError, Engine, Refusal};
+use understudy_engine::{CommitError, Refusal};
 use understudy_rules::access::Caller;
 use understudy_types::Backoff;
 
@@ -17,9 +17,7 @@ use crate::leases::fall_back_to_long_id;
 /// The least time between two attempts.
 const BACKOFF: Backoff = Backoff::from_millis(1, 128);
 /// No further attempt begins this close to the deadline, so that the client learns the cause.
-pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
-/// How often the first of the waiting writes looks at a full queue.
-const QUEUE_PAUSE: Duration = Duration::from_millis(1);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
 
 impl Database {
     /// Waits for the submitted attempt, and makes further ones while that can help.
@@ -31,7 +29,18 @@ impl Database {
     ) -> Decided {
         let mut backoff = BACKOFF;
         loop {
-            let error = match admitted.ticket.take().expect("an attempt is submitted").outcome(deadline).await {
+            let ticket = admitted.ticket.take().expect("an attempt is submitted");
+            let place = ticket.place();
+            let outcome = tokio::select! {
+                biased;
+                outcome = ticket.outcome(deadline) => outcome,
+                withdrawn = self.watch_rights(caller, admitted, place) => {
+                    withdrawn?;
+                    self.submit_again(caller, admitted)?;
+                    continue;
+                }
+            };
+            let error = match outcome {
                 Ok(executed) => return Ok(Ok(executed)),
                 Err(error) => error,
             };
@@ -66,34 +75,13 @@ impl Database {
         deadline: Instant,
     ) -> bool {
         let Some(released) = &mut admitted.locks_released else { return false };
-        if let CommitError::QueueFull { .. } = error {
-            return self.wait_for_queue(pause, deadline).await;
-        }
-
         let _stage = stage(Stage::Lock);
         let is_locked = matches!(error, CommitError::Refused(Refusal::Locked { .. }));
         is_locked && ends_in_time(async { tokio::join!(sleep(pause), released.changed()) }, deadline).await
     }
-
-    /// Waits for at least `pause`, and until the queue has room. Returns false if no time is left for an attempt.
-    pub(super) async fn wait_for_queue(&self, pause: Duration, deadline: Instant) -> bool {
-        let _stage = stage(Stage::Queue);
-        let has_room = async {
-            sleep(pause).await;
-            let _turn = self.queue_turn.lock().await;
-            while self.is_queue_full() {
-                sleep(QUEUE_PAUSE).await;
-            }
-        };
-        ends_in_time(has_room, deadline).await
-    }
-
-    pub(super) fn is_queue_full(&self) -> bool {
-        self.view().engine.as_ref().is_some_and(Engine::is_queue_full)
-    }
 }
 
-async fn ends_in_time(wait: impl Future, deadline: Instant) -> bool {
+pub(super) async fn ends_in_time(wait: impl Future, deadline: Instant) -> bool {
     let left = deadline.saturating_duration_since(Instant::now()).saturating_sub(DEADLINE_MARGIN);
     !left.is_zero() && timeout(left, wait).await.is_ok()
 }

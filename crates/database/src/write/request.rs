@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use understudy_api::error::RpcError;
 use understudy_engine::{Action, Committed, Reverted, StepResult, TraceContext};
+use understudy_rules::writes::Flow;
 use understudy_types::{DurabilityLevel, LeaseId, NodeId, Position, RequestId};
 
 /// A write as a client asks for it. The primary adds the author and the defaults. Clones share the keys and values.
@@ -16,12 +17,14 @@ pub struct WriteRequest {
     /// `None` for the default of the caller.
     pub level: Option<DurabilityLevel>,
     pub trace: Option<Arc<TraceParent>>,
+    /// The same for all writes of a batch.
+    pub flow: Flow,
 }
 
 impl WriteRequest {
     /// At level `on`, and without a request id.
     pub fn new(action: Action) -> Self {
-        Self { action, request_id: None, level: Some(DurabilityLevel::On), trace: None }
+        Self { action, request_id: None, level: Some(DurabilityLevel::On), trace: None, flow: Flow::Server }
     }
 }
 
@@ -30,7 +33,7 @@ impl WriteRequest {
 pub enum Grouping {
     /// Each is treated as if it had come alone.
     Independent,
-    /// They keep their order, so one that meets a lock or a full queue fails instead of waiting. The list is refused as a whole if
+    /// They keep their order, so one that meets a lock fails instead of waiting. The list is refused as a whole if
     /// the caller is unknown or at a limit, or if this node is not the primary.
     Batch,
 }

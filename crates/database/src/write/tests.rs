@@ -1,9 +1,11 @@
+use std::time::Duration;
+
 use bytes::Bytes;
 use understudy_api::error::Reason;
+use understudy_types::limits::QUEUE_BYTES_MAX;
 use understudy_types::{ClusterVersion, DurabilityLevel, LeaseId};
 use understudy_wal::Op;
 
-use super::repeat::DEADLINE_MARGIN;
 use super::*;
 use crate::reads::tests::Node;
 
@@ -28,13 +30,13 @@ async fn commits_wait_for_a_full_queue_until_their_deadline() {
     let node = Node::primary();
     let database = node.database();
     let value = Bytes::from(vec![0; 900 << 10]);
-    while !node.engine.is_queue_full() {
+    while node.engine.wal().end().lsn.saturating_since(node.engine.visible().get().lsn) < QUEUE_BYTES_MAX {
         node.put("k", value.clone()).await;
     }
 
     let caller = Caller::Server;
     let large = || local(Action::commit(vec![Op::put("k".into(), value.clone())]));
-    let refusal = database.write_one(here(&caller), large(), Instant::now() + 2 * DEADLINE_MARGIN).await.unwrap_err();
+    let refusal = database.write_one(here(&caller), large(), Instant::now()).await.unwrap_err();
     assert_eq!(refusal.reason, Reason::QueueFull);
 
     let list = [large()];
@@ -103,4 +105,18 @@ async fn the_future_of_a_write_stays_small() {
     let database = Node::primary().database();
     let bytes = size_of_val(&database.write_one(here(&Caller::Server), put("k"), deadline()));
     assert!(bytes <= 4 << 10, "{bytes} bytes");
+}
+
+#[tokio::test]
+async fn an_unconfirmed_commit_names_the_stage_in_which_it_waits() {
+    let node = Node::primary();
+    let database = node.database();
+    let flushed = node.put("k", "v").await;
+    let unflushed = understudy_types::Position { lsn: flushed.lsn.advance(1 << 20), ..flushed };
+    for (position, stage) in [(None, "checking"), (Some(unflushed), "disk"), (Some(flushed), "standbys")] {
+        let why = understudy_engine::UnknownReason::Deadline;
+        let error = database.commit_error(CommitError::Unknown { position, why });
+        assert!(error.message.contains(stage), "{error}");
+        assert_eq!(error.get("why"), Some("deadline"));
+    }
 }

@@ -5,7 +5,7 @@
 //! WAL order (INV-ORDER), each together with the position at its end (INV-REDO). Only then does it publish the position
 //! and release the commits that wait for it (INV-VISIBLE).
 //!
-//! While compactions are behind, the store asks for pauses. The applier holds no lock during them, and skips them while the node is
+//! If writes far exceed its pace, the store asks for pauses. The applier holds no lock during them, and skips them while the node is
 //! sealed or opens a timeline, so that they do not delay a failover.
 //!
 //! A delayed standby applies only the records that are due ([`crate::apply::delay`]). Waiting for one does not count as a stall.
@@ -25,6 +25,7 @@ use crate::apply::delay::{Arrivals, DelaySetting};
 use crate::error::EngineFailure;
 use crate::logical::catalog::Catalog;
 use crate::shared::Shared;
+use crate::write::cost;
 use crate::write::draft::Halt;
 
 /// WAL that is applied in one batch, in bytes, unless a single record is larger.
@@ -127,6 +128,7 @@ impl Applier {
             return Ok(Progress::Paused(pause));
         }
         let observed = self.shared.observer().map(|_| Instant::now());
+        let busy_since = shared.clock.monotonic();
         let limit = safe.min(flushed);
         // A truncation has moved the reader back.
         if self.unapplied.last().is_some_and(|last| last.end != reader.position()) {
@@ -156,7 +158,8 @@ impl Applier {
             }
             applied => applied?,
         }
-        self.unapplied.drain(..count);
+        let cost = self.unapplied.drain(..count).map(|record| cost::of_record(&record)).sum();
+        shared.apply_meter.lock().note_batch(cost, shared.clock.monotonic().saturating_duration_since(busy_since));
         self.refused_since = None;
         if let Some((observer, began)) = self.shared.observer().zip(observed) {
             observer.applied(start, visible.lsn, began, Instant::now());

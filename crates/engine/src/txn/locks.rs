@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use understudy_rules::writes::OVERHEAD_BYTES;
 use understudy_store::KeyRange;
 use understudy_types::limits::{LOCKED_RANGES_MAX, PREPARED_BYTES_MAX, PREPARED_MAX, at_most};
 use understudy_types::{GlobalId, Lsn};
 
 use crate::tables::StoredPrepared;
 use crate::write::draft::Draft;
-use crate::write::queue::OVERHEAD_BYTES;
 use crate::write::request::Refusal;
 
 #[derive(Debug)]

@@ -4,6 +4,7 @@
 //! reported as one of the others. The client learns the outcome by a retry with the same request id.
 
 use bytes::Bytes;
+use understudy_rules::writes::pace::Bottleneck;
 use understudy_types::limits::{self, LimitError};
 use understudy_types::{Position, RequestId, SegmentSize};
 use understudy_wal::{CommitRecord, Op, max_commit_bytes};
@@ -81,10 +82,10 @@ pub enum CommitError {
     /// The request id belongs to an earlier commit with other operations, which ends at `position`.
     #[error("not written: request id {request_id} belongs to another commit, at {position}; use a new id")]
     RequestIdReused { request_id: RequestId, position: Position },
-    #[error("not written: {bytes} bytes of commits are pending, the limit is {bytes_max}; try again later")]
+    #[error("not written: it waited in the queue until its deadline, because {}; try again later", cause.describe())]
     QueueFull {
-        /// Unconfirmed bytes, including this commit.
-        bytes: u64,
+        cause: Bottleneck,
+        /// The limit of unconfirmed WAL.
         bytes_max: u64,
     },
     #[error("not written: the disk has {free_bytes} bytes free, writes need {needed_bytes}; free some space")]

@@ -2,14 +2,17 @@
 //!
 //! They go through the queue of the sequencer like commits, and are acknowledged like commits at level `on`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use understudy_rules::writes::{Flow, cost};
 use understudy_types::{Lsn, Position, RestorePointName, WatchExt};
 
 use crate::clock::RECORD_TIME_AHEAD_US_MAX;
 use crate::engine::Engine;
 use crate::write::commit::CommitError;
+use crate::write::place::{PlaceGuard, QueuePlace};
 use crate::write::queue::{Decision, Entry, Queued};
 use crate::write::reply;
 use crate::write::waiting::Waiter;
@@ -104,9 +107,9 @@ impl Engine {
         let is_for_archive = matches!(entry, Entry::Noop | Entry::Filler { .. });
         let waiter = Waiter { since, is_for_archive, ..Waiter::placeholder() };
         let (reply, awaited) = reply::channel(waiter);
-        let queued = Queued { entry, bytes: 0, reply, queued: None };
-        session.queue.push([queued], self.shared().unconfirmed_bytes());
-        let decision = awaited.decided(&session.visible, deadline).await?;
+        let numbers = session.queue.push([Queued { entry, cost: cost(0, 0), reply, queued: None }]);
+        let guard = PlaceGuard::new(QueuePlace { session: Arc::clone(&session), flow: Flow::Server, numbers });
+        let decision = guard.conclude(awaited.decided(&session.visible, deadline).await)?;
         if let Decision::Appended { position, .. } | Decision::AlreadyDone { position, .. } = decision {
             self.wait_for_acknowledgement(&session, Waiter { position, ..waiter }, false, deadline).await?;
         }

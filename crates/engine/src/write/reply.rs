@@ -33,6 +33,10 @@ impl Reply {
         self.waiter.level
     }
 
+    pub(crate) fn since(&self) -> Option<std::time::Instant> {
+        self.waiter.since
+    }
+
     /// Whether the caller has gone away.
     pub(crate) fn is_closed(&self) -> bool {
         self.answer.is_closed()

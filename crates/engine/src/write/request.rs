@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use understudy_rules::writes::Flow;
 use understudy_store::KeySet;
 use understudy_types::limits::{LimitError, SUBSCRIPTIONS_MAX};
 use understudy_types::{DurabilityLevel, GlobalId, LeaseId, Lsn, ReplicationName, RequestId, SegmentSize};
@@ -28,6 +29,10 @@ pub struct Write {
     /// Raised to `on`, except for a plain commit and for a transaction whose answer tells nothing about the data.
     pub level: DurabilityLevel,
     pub trace: Option<TraceContext>,
+    /// The writes of a flow keep their order, except that urgent ones go first.
+    pub flow: Flow,
+    /// If it is still queued at its deadline, the later writes of its list are refused too, so that a retry keeps the order.
+    pub is_ordered: bool,
 }
 
 /// Every action but `Commit` needs a cluster version that allows transactions.
@@ -109,7 +114,7 @@ impl Action {
         matches!(self, Self::KeepAlive(_) | Self::Slot(..) | Self::Sweep { .. } | Self::Revisions(_) | Self::Revert(_))
     }
 
-    /// Whether it gets in while the queue is full. A flood of commits must neither end a lease or a slot, nor keep locks held.
+    /// Whether it goes first, and is never paced. A flood of commits must neither end a lease or a slot, nor keep locks held.
     pub(crate) fn is_urgent(&self) -> bool {
         matches!(self, Self::KeepAlive(_) | Self::Finish { .. } | Self::Slot(..))
     }
@@ -118,7 +123,15 @@ impl Action {
 impl Write {
     /// An untraced write with all rights and without a request id.
     pub fn new(action: Action, level: DurabilityLevel) -> Self {
-        Self { request_id: None, action, author: Author::ANYONE, level, trace: None }
+        Self {
+            request_id: None,
+            action,
+            author: Author::ANYONE,
+            level,
+            trace: None,
+            flow: Flow::Server,
+            is_ordered: false,
+        }
     }
 
     /// Checks the limits that do not depend on the data, and returns the size.

@@ -1,8 +1,9 @@
 //! The sequencer: the thread that puts the commits of one timeline in order and appends them to the WAL.
 //!
-//! It takes a batch from the queue. The [decider](crate::write::decider) turns each request into a record or a refusal, by the
+//! It takes writes from the queue. The [decider](crate::write::decider) turns each request into a record or a refusal, by the
 //! latest state: first the pending commits, then the store. The sequencer encodes the records, and appends them at
-//! once. It blocks only on reads of the store. The flush, the acknowledgements and the visibility come later; the
+//! once. It blocks only on reads of the store, and leaves [slow ones](crate::write::read_ahead) to other threads.
+//! The flush, the acknowledgements and the visibility come later; the
 //! callers wait for them. Between batches it appends what time has made due: expiry, and the GC horizon.
 //!
 //! A commit is never missed while it moves from the pending commits to the store: see [`crate::write::pending`]. A decision
@@ -14,7 +15,8 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use understudy_rules::resources::disk::SpaceUse;
-use understudy_store::Snapshot;
+use understudy_rules::writes::OVERHEAD_BYTES;
+use understudy_rules::writes::pace::{Gate, Pressure};
 use understudy_types::{DurabilityLevel, Lsn, Position, WatchExt};
 use understudy_wal::files::EIO_PAUSE;
 use understudy_wal::{Appender, CommitRecord, Record, WalError};
@@ -26,13 +28,14 @@ use crate::session::Session;
 use crate::shared::Shared;
 use crate::write::commit::{CommitError, UnknownReason};
 use crate::write::decider::{Decider, Verdict};
-use crate::write::queue::{Decision, Entry, OVERHEAD_BYTES, Queued};
+use crate::write::queue::{Decision, Entry, Queued};
+use crate::write::read_ahead::{DiskLatency, Lookups, Readers};
 use crate::write::reply::{Answer, Reply};
 use crate::write::request::{Action, Output};
 use crate::write::space;
 
-/// Bytes of commits that are appended at once, unless a single commit is larger.
-const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Bytes of commits that are appended at once, unless a single commit is larger. Small commits do not wait for the decision on such a one.
+const BATCH_BYTES_MAX: usize = 512 << 10;
 /// How long the sequencer waits for commits before it checks for time-dependent work.
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 /// How often it checks for expiry while commits are paused.
@@ -43,6 +46,8 @@ pub(crate) struct Sequencer {
     session: Arc<Session>,
     appender: Appender,
     decider: Decider,
+    readers: Readers,
+    began: Instant,
     horizons: Horizons,
     /// Time of the last record.
     time_us: i64,
@@ -64,22 +69,30 @@ impl Sequencer {
         // Assume that no horizon covers the commits of earlier primaries yet.
         let mut horizons = Horizons::new(shared.store.horizon(), appender.next());
         shared.ages.pass_on(&mut horizons, session.timers.service.now());
-        Self { expiry_failed_at: None, shared, session, appender, decider, horizons, time_us, encoded: BytesMut::new() }
+        let readers = Readers::new(Arc::clone(&shared), Arc::clone(&session));
+        let began = shared.clock.monotonic();
+        Self {
+            readers,
+            began,
+            expiry_failed_at: None,
+            shared,
+            session,
+            appender,
+            decider,
+            horizons,
+            time_us,
+            encoded: BytesMut::new(),
+        }
     }
 
     /// Runs until the session is closed.
     pub(crate) fn run(mut self) {
-        while let Some(batch) = self.session.queue.take(BATCH_BYTES_MAX as u64, self.expiry_wait().min(IDLE_WAIT)) {
+        let mut latency = DiskLatency::default();
+        while let Some(queued) = self.session.queue.wait(self.expiry_wait().min(IDLE_WAIT)) {
             self.session.timers.service.note_sequencer_step();
-            let charge = batch.charge();
-            // The charge is about the size of the records. A buffer that grew with each of them would copy large values again.
-            self.encoded.reserve(usize::try_from(charge).unwrap_or(usize::MAX).min(BATCH_BYTES_MAX));
-
-            let (answers, failure) = self.sequence(batch.commits);
+            let (answers, failure) = self.sequence(queued, &mut latency);
             let failure = failure.or_else(|| self.advance_horizon().err().map(EngineFailure::from));
-            // This comes before the answers. Otherwise a client's next commit could be refused because this one still
-            // counts twice, as queued and as unconfirmed.
-            self.session.queue.release(charge);
+            self.session.queue.release();
             for (reply, answer) in answers {
                 reply.send(answer, &self.session.visible);
             }
@@ -99,17 +112,31 @@ impl Sequencer {
         visible
     }
 
-    /// Decides on a batch of commits and appends those that are accepted. If the store or the WAL fails, their outcome
-    /// is unknown.
-    fn sequence(&mut self, commits: Vec<Queued>) -> (Vec<(Reply, Answer)>, Option<EngineFailure>) {
-        let (visible, store) = (self.begin(), Arc::clone(&self.shared.store));
-        let mut snapshot = store.snapshot(visible);
-        let taken = self.shared.observer().map(|_| Instant::now());
-        let mut answers = Vec::with_capacity(commits.len());
+    /// The index of the pending commits counts too, however small their operations are in the WAL.
+    fn gate(&self, pressure: Pressure, visible: Lsn) -> Gate {
+        let index_bytes = self.decider.pending.operations() as u64 * OVERHEAD_BYTES;
+        let unconfirmed_bytes = self.appender.next().saturating_since(visible).max(index_bytes);
+        Gate::of(&Pressure { unconfirmed_bytes, ..pressure })
+    }
+
+    /// Decides on a batch of at most `count` commits, and appends those that are accepted. If the store or the WAL fails, their
+    /// outcome is unknown.
+    fn sequence(&mut self, count: usize, latency: &mut DiskLatency) -> (Vec<(Reply, Answer)>, Option<EngineFailure>) {
+        let visible = self.begin();
+        let shared = Arc::clone(&self.shared);
+        let mut lookups = Lookups::new(&shared, visible, latency);
+        let pressure = shared.pressure(visible);
+        let now = shared.clock.monotonic().saturating_duration_since(self.began);
+        let taken = shared.observer().map(|_| Instant::now());
+
+        let mut answers = Vec::new();
         let mut failure = None;
-        for commit in commits {
-            let Queued { entry, reply, queued, .. } = commit;
-            let trace = if let Entry::Write { write, .. } = &entry { write.trace } else { None };
+        let mut cost_left = u64::MAX;
+        for _ in 0..count {
+            let Some(turn) = self.session.queue.take(self.gate(pressure, visible), now, cost_left) else { break };
+            let Queued { ref entry, ref reply, queued, cost } = turn.item;
+            cost_left = cost_left.min(BATCH_BYTES_MAX as u64).saturating_sub(cost);
+            let trace = if let Entry::Write { write, .. } = entry { write.trace } else { None };
             if reply.is_closed() {
                 // The caller has gone away: the commit is dropped, not written.
                 continue;
@@ -121,17 +148,22 @@ impl Sequencer {
             let over = failure.is_some() || self.session.closed().is_some();
             let answer = match over {
                 true => Err(CommitError::NotPrimary),
-                false => self.decide(entry, &mut *snapshot).unwrap_or_else(|error| {
+                false => self.decide(entry, &mut lookups).unwrap_or_else(|error| {
                     failure = Some(error);
                     Err(CommitError::NotDecided { why: UnknownReason::Failed })
                 }),
             };
+            if std::mem::take(&mut lookups.has_missed) {
+                self.readers.read(turn.flow, self.session.queue.suspend(turn));
+                continue;
+            }
             if let (Some(observer), Some(queued), Some(taken)) = (self.shared.observer(), queued, taken)
                 && let Ok(Decision::Appended { position, .. }) = &answer
             {
-                observer.sequenced(queued, taken, position.lsn, trace);
+                // It may have arrived after the batch began.
+                observer.sequenced(queued.min(taken), taken, position.lsn, trace);
             }
-            answers.push((reply, answer));
+            answers.push((turn.item.reply, answer));
             // A small request may produce a large record.
             if failure.is_none() && self.encoded.len() >= BATCH_BYTES_MAX {
                 failure = self.append(taken).err().map(EngineFailure::from);
@@ -203,12 +235,14 @@ impl Sequencer {
         Ok(())
     }
 
-    /// Encodes an entry, unless it is refused or unnecessary.
-    fn decide(&mut self, entry: Entry, snapshot: &mut dyn Snapshot) -> Result<Answer, EngineFailure> {
-        Ok(match entry {
+    /// Encodes an entry, unless it is refused or unnecessary. After a miss of `lookups`, the answer is void.
+    fn decide(&mut self, entry: &Entry, lookups: &mut Lookups<'_>) -> Result<Answer, EngineFailure> {
+        Ok(match *entry {
             Entry::Write { .. } if self.shared.is_fenced() => Err(CommitError::NotPrimary),
-            Entry::Write { write, digest, .. } => {
-                let verdict = match self.decider.decide(snapshot, &write, digest, self.time_us) {
+            Entry::Write { ref write, digest, may_miss } => {
+                lookups.may_miss = may_miss;
+                let verdict = match self.decider.decide(lookups, write, digest, self.time_us) {
+                    _ if lookups.has_missed => return Ok(Err(CommitError::Unreadable)),
                     Err(error) if self.shared.note_read_error(&error) => return Ok(Err(CommitError::Unreadable)),
                     verdict => verdict?,
                 };
@@ -221,7 +255,7 @@ impl Sequencer {
                 }
                 answer
             }
-            Entry::RestorePoint(name) => self.encode_marker(&Record::RestorePoint(name)),
+            Entry::RestorePoint(ref name) => self.encode_marker(&Record::RestorePoint(name.clone())),
             Entry::Noop => self.encode_marker(&Record::Noop),
             Entry::Filler { until } => {
                 let position = Position::new(self.session.timeline, self.appender.next());
@@ -238,7 +272,7 @@ impl Sequencer {
         })
     }
 
-    /// The limits are checked last, so that repeated requests and failed preconditions always get their usual answers.
+    /// The space is checked last, so that repeated requests and failed preconditions always get their usual answers.
     fn carry_out(&mut self, verdict: Verdict, action: &Action) -> Answer {
         let (record, succeeded, mut output) = match verdict {
             Verdict::Append { record, succeeded, output } => (record, succeeded, output),
@@ -246,13 +280,6 @@ impl Sequencer {
         };
         if self.check_space().is_err() {
             self.check_space_for(space::use_of(&record, action))?;
-        }
-        // The queue has admitted the requests by their size. This limits what they produce: the index of pending
-        // commits, however small their operations are in the WAL, and the WAL of range deletions.
-        let (bytes, bytes_max) = (self.shared.unconfirmed_bytes(), self.shared.config.queue_bytes_max);
-        let is_full = self.decider.pending.operations() as u64 * OVERHEAD_BYTES >= bytes_max || bytes / 2 >= bytes_max;
-        if is_full && !action.is_urgent() {
-            return Err(CommitError::QueueFull { bytes, bytes_max });
         }
         let position = self.encode_commit(record);
         if let Output::Results(results) = &mut output {
@@ -280,6 +307,8 @@ impl Sequencer {
     }
 
     fn encode_commit(&mut self, commit: CommitRecord) -> Position {
+        // A buffer that grew with each operation would copy large values again.
+        self.encoded.reserve((commit.encoded_bytes() + OVERHEAD_BYTES) as usize);
         let record = Record::Commit(commit);
         let position = self.encode(&record);
         if let Record::Commit(commit) = &record {

@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 use tokio::time::Instant;
+use understudy_rules::writes::Flow;
 use understudy_types::{DurabilityLevel, Lsn, Position, WatchExt};
 use understudy_wal::Wal;
 
@@ -28,7 +29,9 @@ use crate::observe::{Finished, TraceContext};
 use crate::session::Session;
 use crate::txn::digest::digest;
 use crate::write::commit::{CommitError, Committed, UnknownReason};
-use crate::write::queue::{Decision, Entry, Queued};
+use crate::write::cost;
+use crate::write::place::{PlaceGuard, QueuePlace};
+use crate::write::queue::{Decision, Entry, QueueSummary, Queued};
 use crate::write::reply::{self, Awaited};
 use crate::write::request::{Action, Executed, Output, Write, at_least_on};
 use crate::write::waiting::Waiter;
@@ -38,15 +41,23 @@ pub type PerWrite<T> = SmallVec<[T; 1]>;
 
 /// The claim to the outcome of a submitted write. Dropping it ends only the wait: the write may still take effect.
 pub struct Ticket {
-    queued: Result<(Arc<Session>, Awaited), CommitError>,
+    queued: Result<(PlaceGuard, Awaited), CommitError>,
     report: Report,
 }
 
 impl Ticket {
+    /// `None` if the write was refused at once.
+    pub fn place(&self) -> Option<QueuePlace> {
+        self.queued.as_ref().ok().map(|(guard, _)| guard.place.clone())
+    }
+
     /// Returns when the write is acknowledged at its level. Needs a Tokio runtime with time enabled.
     pub async fn outcome(mut self, deadline: Instant) -> Result<Executed, CommitError> {
         let outcome = match self.queued {
-            Ok((session, awaited)) => self.report.engine.wait_for_outcome(&session, awaited, deadline).await,
+            Ok((guard, awaited)) => {
+                let outcome = self.report.engine.wait_for_outcome(&guard.place.session, awaited, deadline).await;
+                guard.conclude(outcome)
+            }
             Err(error) => Err(error),
         };
         self.report.finish(Some(&outcome));
@@ -101,30 +112,48 @@ impl Engine {
         let session = self.shared().session();
         let writes = writes.into_iter();
         let mut entries = PerWrite::with_capacity(writes.size_hint().1.unwrap_or(0));
-        let mut tickets = PerWrite::with_capacity(entries.capacity());
+        let mut begun = PerWrite::with_capacity(entries.capacity());
 
         for write in writes {
             let report = Report::begin(self, &write);
+            let Write { flow, is_ordered, .. } = write;
             let queued = match (&session, self.entry(write, report.level)) {
                 (Some(session), Ok((entry, awaited))) => {
                     entries.push(entry);
-                    Ok((Arc::clone(session), awaited))
+                    Ok((Arc::clone(session), awaited, flow, is_ordered))
                 }
                 (Some(_), Err(error)) => Err(error),
                 (None, _) => Err(CommitError::NotPrimary),
             };
-            tickets.push(Ticket { queued, report });
+            begun.push((queued, report));
         }
 
-        if let Some(session) = session {
-            session.queue.push(entries, self.shared().unconfirmed_bytes());
+        let mut rest = session.map_or(0..0, |session| session.queue.push(entries));
+        let mut tickets = PerWrite::with_capacity(begun.len());
+        for (queued, report) in begun {
+            let queued = queued.map(|(session, awaited, flow, is_ordered)| {
+                let number = rest.next().expect("each queued write has a number");
+                let numbers = number..if is_ordered { rest.end } else { number + 1 };
+                (PlaceGuard::new(QueuePlace { session, flow, numbers }), awaited)
+            });
+            tickets.push(Ticket { queued, report });
         }
         tickets
     }
 
-    /// Whether the queue would refuse an ordinary commit now. False on a standby.
-    pub fn is_queue_full(&self) -> bool {
-        self.shared().session().is_some_and(|session| session.queue.is_full(self.shared().unconfirmed_bytes()))
+    /// Fails while the queue has too many writes for a further batch of this flow. [`Self::submit`] does not check that.
+    pub fn check_room(&self, flow: Flow) -> Result<(), CommitError> {
+        self.shared().session().map_or(Ok(()), |session| session.queue.check_room(flow))
+    }
+
+    /// `None` if no write waits for its turn.
+    pub fn queue_summary(&self) -> Option<QueueSummary> {
+        self.shared().session()?.queue.summary(self.shared().clock.monotonic())
+    }
+
+    /// Sets the result of [`understudy_rules::writes::pace::standby_rate`].
+    pub fn set_standby_rate(&self, rate: Option<u64>) {
+        *self.shared().standby_rate.lock() = rate;
     }
 
     /// Does the work that needs no data, so that the sequencer is spared it.
@@ -136,9 +165,10 @@ impl Engine {
         let waiter = Waiter { level, request_id: write.request_id, since: Some(since), ..Waiter::placeholder() };
         let (reply, awaited) = reply::channel(waiter);
 
-        let entry = Entry::Write { write, digest, parts: size.parts };
+        let cost = cost::of_request(&write.action, size);
+        let entry = Entry::Write { may_miss: !write.action.is_urgent(), write, digest };
         let queued = self.shared().observer().map(|_| since);
-        Ok((Queued { entry, bytes: size.bytes as u64, reply, queued }, awaited))
+        Ok((Queued { entry, cost, reply, queued }, awaited))
     }
 
     async fn wait_for_outcome(

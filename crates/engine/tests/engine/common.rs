@@ -9,6 +9,7 @@ use bytes::Bytes;
 use understudy_engine::{
     Clock, CommitError, Committed, Condition, Engine, EngineConfig, OpenError, Precondition, SystemClock, UnknownReason,
 };
+use understudy_rules::writes::pace::Bottleneck;
 use understudy_store::usage::UsageCounter;
 use understudy_store::{
     MemoryStore, Scan, ScanPage, Snapshot, Space, Store, StoreError, UsedRequest, Values, VersionedValue,
@@ -86,13 +87,29 @@ impl Disk {
 
     fn watched(&self) -> WatchedStore {
         let (before_apply, before_read, before_flush) = (Box::new(|_| Ok(())), Box::new(|| ()), Box::new(|| ()));
-        WatchedStore { inner: Arc::clone(&self.store), before_apply, before_read, before_flush, pause: Duration::ZERO }
+        WatchedStore {
+            inner: Arc::clone(&self.store),
+            before_apply,
+            before_read,
+            before_flush,
+            cache: None,
+            pause: Duration::ZERO,
+        }
     }
 
     /// Calls `before_read` before each read of the store.
     pub fn open_read_watched(&self, before_read: impl Fn() + Send + Sync + 'static) -> Engine {
         self.open_with(config(), Arc::new(WatchedStore { before_read: Box::new(before_read), ..self.watched() }))
             .unwrap()
+    }
+
+    pub fn open_cached(
+        &self,
+        clock: Arc<dyn Clock>,
+        cache: impl Fn(&[u8], bool) -> Result<(), StoreError> + Send + Sync + 'static,
+    ) -> Engine {
+        let store = WatchedStore { cache: Some(Box::new(cache)), ..self.watched() };
+        Engine::open(config(), Arc::new(self.files.clone()), Arc::new(store), clock).unwrap()
     }
 
     /// The store asks for a pause that never ends.
@@ -124,23 +141,29 @@ pub fn promote(engine: &Engine) {
     confirm(engine);
 }
 
+/// Gets each user's key that is read, and whether the read may use only the cache.
+type Cache = Box<dyn Fn(&[u8], bool) -> Result<(), StoreError> + Send + Sync>;
+
 struct WatchedStore {
     inner: Arc<MemoryStore>,
     before_apply: Box<dyn Fn(Position) -> Result<(), StoreError> + Send + Sync>,
     before_read: Box<dyn Fn() + Send + Sync>,
     before_flush: Box<dyn Fn() + Send + Sync>,
+    cache: Option<Cache>,
     pause: Duration,
 }
 
 struct WatchedSnapshot<'a> {
     inner: Box<dyn Snapshot + 'a>,
     store: &'a WatchedStore,
+    is_cache_only: bool,
 }
 
 impl Snapshot for WatchedSnapshot<'_> {
     fn get(&mut self, space: Space, key: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError> {
         if space == Space::User {
             (self.store.before_read)();
+            self.store.cache.iter().try_for_each(|cache| cache(key, self.is_cache_only))?;
         }
         self.inner.get(space, key, values)
     }
@@ -192,7 +215,12 @@ impl Store for WatchedStore {
     }
 
     fn snapshot(&self, at: Lsn) -> Box<dyn Snapshot + '_> {
-        Box::new(WatchedSnapshot { inner: self.inner.snapshot(at), store: self })
+        Box::new(WatchedSnapshot { inner: self.inner.snapshot(at), store: self, is_cache_only: false })
+    }
+
+    fn cached_snapshot(&self, at: Lsn) -> Option<Box<dyn Snapshot + '_>> {
+        self.cache.as_ref()?;
+        Some(Box::new(WatchedSnapshot { inner: self.inner.snapshot(at), store: self, is_cache_only: true }))
     }
 
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {
@@ -277,7 +305,11 @@ pub async fn exceed_deadline(engine: &Engine, mut next: impl FnMut() -> Commit) 
     let mut time = Duration::from_millis(20);
     loop {
         let error = engine.commit(next(), tokio::time::Instant::now() + time).await.unwrap_err();
-        let is_unseen = matches!(error, CommitError::Unknown { position: None, why: UnknownReason::Deadline });
+        let is_unseen = matches!(
+            error,
+            CommitError::Unknown { position: None, why: UnknownReason::Deadline }
+                | CommitError::QueueFull { cause: Bottleneck::Sequencer, .. }
+        );
         if !is_unseen || time >= NEVER {
             return error;
         }

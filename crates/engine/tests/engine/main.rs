@@ -19,4 +19,5 @@ mod roles;
 mod space;
 mod times;
 mod transactions;
+mod turns;
 mod writes;

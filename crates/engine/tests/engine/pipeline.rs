@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use understudy_engine::{
     Clock, CommitError, Committed, Condition, EngineConfig, Precondition, ReadError, SystemClock, UnknownReason,
 };
+use understudy_rules::writes::pace::Bottleneck;
 use understudy_store::{KeyRange, PageLimit, Scan};
 use understudy_types::limits::LimitError;
 use understudy_types::{DurabilityLevel, Lsn, Position, TimelineId, WatchExt};
@@ -307,8 +308,8 @@ async fn unconfirmed_commits_are_bounded_by_bytes() {
     for _ in 0..3 {
         commit(&engine, big.clone()).await.unwrap();
     }
-    let error = commit(&engine, big.clone()).await.unwrap_err();
-    assert!(matches!(error, CommitError::QueueFull { bytes, bytes_max: 100_000 } if bytes > 100_000), "{error}");
+    let error = exceed_deadline(&engine, || big.clone()).await;
+    assert_eq!(error, CommitError::QueueFull { cause: Bottleneck::UnconfirmedWal, bytes_max: 100_000 });
     make_all_safe(&engine).await;
     commit(&engine, big).await.unwrap();
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use understudy_engine::{Action, Author, Engine, EngineFailure, Retention, RetentionSettings, Slot, SlotAction, Write};
+use understudy_engine::{Action, Engine, EngineFailure, Retention, RetentionSettings, Slot, SlotAction, Write};
 use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::retention::WalStatus;
 use understudy_store::Store;
@@ -155,7 +155,7 @@ async fn a_tight_disk_takes_only_the_missing_space_from_the_oldest_wal() {
 
 async fn change_slot(engine: &Engine, action: SlotAction) -> Position {
     let action = Action::Slot("s".parse().unwrap(), Arc::new(action));
-    let request = Write { request_id: None, action, author: Author::ANYONE, level: DurabilityLevel::On, trace: None };
+    let request = Write::new(action, DurabilityLevel::On);
     engine.execute(request, deadline()).await.unwrap().committed.position
 }
 

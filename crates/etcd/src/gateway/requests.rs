@@ -13,6 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 use understudy_front::budget::{Reserved, SMALL_BYTES_MAX, SharedReserved};
 use understudy_front::methods::Method;
+use understudy_rules::writes::Flow;
 
 use super::json::{self, Scanner};
 use super::{Resources, next_frame};
@@ -26,11 +27,13 @@ const ARRIVAL_MAX: Duration = Duration::from_secs(10);
 pub(super) fn from_json(
     body: Body,
     method: &'static Method,
+    flow: Flow,
     resources: Arc<Resources>,
     reserved: Option<SharedReserved>,
 ) -> Body {
     let is_stream = method.streams_requests;
-    let reader = Reader { body, rest: Bytes::new(), method, input: descriptor(method).input(), resources, reserved };
+    let reader =
+        Reader { body, rest: Bytes::new(), method, flow, input: descriptor(method).input(), resources, reserved };
     let messages = futures::stream::try_unfold(Some(reader), move |reader| async move {
         let Some(mut reader) = reader else { return Ok::<_, Status>(None) };
         // The budget leaves time for a wait, but the client gets none of it.
@@ -60,6 +63,7 @@ struct Reader {
     /// What has arrived and is not part of an object yet.
     rest: Bytes,
     method: &'static Method,
+    flow: Flow,
     input: MessageDescriptor,
     resources: Arc<Resources>,
     /// For the latest object; `None` if objects are not counted.
@@ -103,7 +107,7 @@ impl Reader {
                 *reserved.lock() = Reserved::default();
 
                 let began = Instant::now();
-                let reserving = self.resources.budget.reserve_text(self.method.kind, reserved_bytes);
+                let reserving = self.resources.budget.reserve_text(self.method.kind, self.flow, reserved_bytes);
                 let granted = reserving.await.map_err(translate)?;
                 *reserved.lock() = granted;
                 until += began.elapsed();

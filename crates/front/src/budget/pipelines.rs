@@ -4,6 +4,7 @@
 
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
+use understudy_rules::writes::Flow;
 use understudy_types::limits::at_most;
 
 use super::fields::{FIELD_BYTES, Fields};
@@ -16,10 +17,10 @@ impl Budget {
     }
 
     /// `message` is the encoded request of the unary call. An incomplete result needs [`Self::wait_for_call`].
-    pub fn reserve_call(&self, method: &Method, message: &[u8]) -> Result<Reserved, RpcError> {
+    pub fn reserve_call(&self, method: &Method, flow: Flow, message: &[u8]) -> Result<Reserved, RpcError> {
         at_most("a request in a pipeline", message.len(), SMALL_BYTES_MAX, "bytes")?;
         let Method { kind, shape, .. } = *method;
-        let mut reserved = self.requests.reserve_slot(kind);
+        let mut reserved = self.requests.reserve_slot(kind, flow);
         self.requests.add_message(&mut reserved, kind, message.len(), None);
 
         if let Some(mut fields) = shape.map(Fields::new) {

@@ -5,12 +5,13 @@
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use understudy_api::error::RpcError;
+use understudy_rules::writes::Flow;
 use understudy_types::limits;
 
-use super::shares::{Part, Reserved, Share};
+use super::reserved::{Part, Reserved};
+use super::share::{Permit, Share};
 
 /// A message up to this size is small. A read with the largest key fits.
 pub const SMALL_BYTES_MAX: usize = limits::SMALL_REQUEST_BYTES_MAX;
@@ -91,8 +92,8 @@ impl RequestPool {
         if reserved.try_add(Part::Slot, &self.pipelines, 1) { Ok(reserved) } else { Err(self.pipelines.refusal()) }
     }
 
-    pub fn reserve_slot(&self, kind: Kind) -> Reserved {
-        let mut reserved = Reserved::default();
+    pub fn reserve_slot(&self, kind: Kind, flow: Flow) -> Reserved {
+        let mut reserved = Reserved::new(flow);
         reserved.add(Part::Slot, &self.lane(kind).requests, 1);
         reserved
     }
@@ -114,9 +115,11 @@ impl RequestPool {
     }
 
     /// A place in the queue, for a request that keeps `bytes` in memory while it waits.
-    pub fn enqueue(&self, kind: Kind, reserved: &Reserved, bytes: usize) -> Result<OwnedSemaphorePermit, RpcError> {
+    pub fn enqueue(&self, kind: Kind, reserved: &Reserved, bytes: usize) -> Result<Permit, RpcError> {
         let queue = &self.lane(kind).queue;
-        queue.try_take(WAITER_BYTES + bytes).ok_or_else(|| reserved.refusal().unwrap_or_else(|| queue.refusal()))
+        queue
+            .try_take_fairly(reserved.flow, WAITER_BYTES + bytes)
+            .ok_or_else(|| reserved.refusal().unwrap_or_else(|| queue.refusal()))
     }
 
     /// Fails at once if the queue is full.
@@ -150,7 +153,7 @@ pub struct Usage {
 
 #[cfg(test)]
 impl RequestPool {
-    /// The bytes of all messages and fields, including what the first waiting request has collected so far.
+    /// The bytes of all messages and fields.
     pub fn held_bytes(&self) -> usize {
         let lanes = [&self.commits, &self.keep_alives, &self.others];
         self.large.used() + lanes.iter().map(|lane| lane.small.used() + lane.overflow.used()).sum::<usize>()

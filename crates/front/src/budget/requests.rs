@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use futures::FutureExt;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
 use tonic::body::Body;
@@ -17,6 +16,7 @@ use understudy_api::error::RpcError;
 use understudy_types::limits;
 
 use super::fields::{FIELD_BYTES, Fields};
+use super::share::Permit;
 use super::{
     ARRIVAL_BYTES_PER_SECOND, Budget, HEADER_BYTES, Kind, SMALL_BYTES_MAX, SharedReserved, TooLarge, Waiting, Windows,
 };
@@ -45,7 +45,7 @@ pub(super) struct Counted {
     /// The reservation of the JSON from which the message comes.
     pub text: Option<SharedReserved>,
     /// Counts a request without a slot until its length is known.
-    pub queued: Option<OwnedSemaphorePermit>,
+    pub queued: Option<Permit>,
     pub connection: Option<SocketAddr>,
     pub windows: Windows,
     pub message_bytes: usize,

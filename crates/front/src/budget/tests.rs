@@ -195,7 +195,7 @@ async fn many_incomplete_commits_take_bounded_memory() {
         refusals += 1;
     }
     // Reads and small commits continue.
-    assert_eq!(budget.requests.held_bytes(), 64 * MIB);
+    assert_eq!(budget.requests.held_bytes(), 60 * MIB);
     let mut client = KvClient::new(channels[0].clone());
     client.commit(put(1_000)).await.expect("a small commit");
     client.get(v1::GetRequest::default()).await.expect("a read");
@@ -267,7 +267,7 @@ async fn waiting_commits_do_not_block_reads() {
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_commits_do_not_block_their_connection() {
     let (budget, address) = served(widest()).await;
-    let all = budget.reserve_text(Kind::Other, widest().large_bytes).await.unwrap();
+    let all = budget.reserve_text(Kind::Other, Flow::Server, widest().large_bytes).await.unwrap();
     let mut client = KvClient::new(connect(&address).await);
     let mut commits = tokio::task::JoinSet::new();
     for _ in 0..8 {
@@ -291,16 +291,16 @@ async fn a_call_waits_until_its_deadline_and_a_keep_alive_does_not_wait() {
     let get = Method::of("/understudy.v1.Kv/Get");
     let one = RequestLimits { requests: 1, small_bytes: MIB };
     let budget = Budget::new(Limits { commits: one, others: one, large_bytes: MIB, ..widest() }, &Arc::default());
-    let _slots = [Kind::Commit, Kind::Other].map(|kind| budget.requests.reserve_slot(kind));
+    let _slots = [Kind::Commit, Kind::Other].map(|kind| budget.requests.reserve_slot(kind, Flow::Server));
     let deadline = wait_deadline(Some(Duration::from_secs(90)));
-    let wait = || budget.wait_for_call(get, budget.reserve_call(get, b"").unwrap(), 0, deadline);
+    let wait = || budget.wait_for_call(get, budget.reserve_call(get, Flow::Server, b"").unwrap(), 0, deadline);
     assert_eq!(wait().unwrap().await.unwrap_err().reason, Reason::NodeBusy);
     assert!(Instant::now() >= deadline);
 
     let _queue: Vec<_> = (0..1_000).map_while(|_| wait().ok()).collect();
     assert!(wait().is_err());
     for path in ["/understudy.v1.Leases/KeepAlive", "/understudy.v1.Slots/AdvanceSlot"] {
-        assert!(budget.reserve_call(Method::of(path), b"12").unwrap().is_complete());
+        assert!(budget.reserve_call(Method::of(path), Flow::Server, b"12").unwrap().is_complete());
     }
 }
 

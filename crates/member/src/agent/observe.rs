@@ -16,6 +16,7 @@ use understudy_rules::members::seeding::has_healthy_source;
 use understudy_rules::resources::disk::hangs;
 use understudy_rules::retention::feedback::lowest_hold;
 use understudy_rules::retention::{HeardWal, members_need};
+use understudy_rules::writes::pace::standby_rate;
 use understudy_types::{ClusterVersion, Lsn, NodeId, SyncMode, TimelineId, WatchExt, millis};
 
 use super::Agent;
@@ -212,6 +213,7 @@ impl Agent {
                 without_standbys: self.attempts.without_standbys,
                 unreadable: engine.and_then(Engine::unreadable),
                 flush_ms: engine.map(|engine| engine.wal().sync_time()).filter(|time| !time.is_zero()).map(millis),
+                store_rate: engine.and_then(|engine| engine.store().pace()),
                 slow_disk: self.attempts.slow_disk,
             },
             archive: self.archive_report(engine),
@@ -224,13 +226,16 @@ impl Agent {
     }
 
     /// Assesses all nodes. `report` is that of this node.
-    pub(super) fn assess(&mut self, report: Arc<NodeReport>, now: Instant) {
+    pub(super) fn assess(&mut self, engine: Option<&Engine>, report: Arc<NodeReport>, now: Instant) {
         let (me, now_ms) = (self.node.me.node_id, self.table.ms_of(now));
         let mut nodes = self.table.observed();
         nodes.insert(me, Observed::own(report, now_ms));
         let observations = Observations { me, phase_since_ms: self.table.ms_of(self.orders.phase_since), nodes };
         self.health = Arc::new(self.health.next(&self.cluster, &observations, now_ms));
         self.publisher.log_handicaps(&self.cluster, &self.health);
+        if let Some(engine) = engine {
+            engine.set_standby_rate(standby_rate(&self.cluster, &observations, now_ms));
+        }
     }
 
     fn why_removed(&self) -> Option<String> {

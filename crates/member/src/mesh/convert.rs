@@ -183,6 +183,7 @@ fn health_to_wire(health: &HealthReport) -> internal::HealthReport {
         without_standbys: health.without_standbys.map(TimelineId::get),
         unreadable: health.unreadable.clone(),
         flush_ms: health.flush_ms,
+        store_rate: health.store_rate,
         slow_disk: health.slow_disk.map(TimelineId::get),
     }
 }
@@ -207,6 +208,7 @@ fn health_from_wire(health: internal::HealthReport) -> HealthReport {
         without_standbys: health.without_standbys.map(TimelineId::new),
         unreadable: health.unreadable,
         flush_ms: health.flush_ms,
+        store_rate: health.store_rate,
         slow_disk: health.slow_disk.map(TimelineId::new),
     }
 }

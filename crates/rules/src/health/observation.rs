@@ -199,6 +199,8 @@ pub struct HealthReport {
     pub unreadable: Option<String>,
     /// The median duration of the last flushes of the WAL; `None` until there were several.
     pub flush_ms: Option<u64>,
+    /// The bytes a second that the store asks for; `None` while its compactions keep up.
+    pub store_rate: Option<u64>,
     /// The last timeline of this primary, if its disk was [too slow](crate::health::slow_disk) at the end.
     pub slow_disk: Option<TimelineId>,
 }

@@ -42,7 +42,8 @@ pub struct MemoryPlan {
     pub range_bytes: usize,
     /// The parts of files that a backup prepares and sends.
     pub upload_bytes: usize,
-    /// Concurrent reads of the store. Each needs a thread, and may hold two copies of the largest value.
+    /// Concurrent reads of the store. Each needs a thread, and may hold a copy of the largest value beside the one in the block
+    /// cache. A primary reads ahead for its sequencer with as many threads, which copy no values.
     pub store_reads: usize,
     /// What a client may send on a connection before the server has looked at it.
     pub client_window_bytes: u32,
@@ -72,7 +73,7 @@ impl MemoryPlan {
             answer_bytes: share(16, 0, limits::ANSWER_BYTES_MAX),
             range_bytes: share(32, 0, 256 * MIB),
             upload_bytes: share(16, 48 * MIB, 256 * MIB),
-            store_reads: share(128 * MIB, 4, 64),
+            store_reads: share(64 * MIB, 8, 64),
             client_window_bytes: u32::try_from(share(1_024, 0, 16 * MIB)).expect("at most 16 MiB"),
         }
     }
@@ -100,7 +101,7 @@ mod tests {
             let store = plan.block_cache_bytes + plan.write_buffer_bytes + plan.wal_ring_bytes;
             let requests = (plan.commit_requests + plan.other_requests) * (16 << 10)
                 + (plan.small_commit_bytes + plan.small_other_bytes + plan.large_request_bytes);
-            let reads = plan.answer_bytes + plan.range_bytes + plan.store_reads * 2 * limits::VALUE_BYTES_MAX;
+            let reads = plan.answer_bytes + plan.range_bytes + plan.store_reads * limits::VALUE_BYTES_MAX;
             // What is not planned hardly grows with the memory.
             let room = (memory / 5).min(640 << 20).max(memory / 10);
             assert!((store + requests + reads) as u64 + plan.queue_bytes + room <= memory, "{memory}: {plan:?}");

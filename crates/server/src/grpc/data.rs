@@ -62,9 +62,8 @@ pub(super) fn forwarding_of_read(call: &Call, consistency: &Consistency) -> Forw
 
 pub(super) fn write_request(action: Action, request_id: &[u8], durability: i32) -> Result<WriteRequest, RpcError> {
     Ok(WriteRequest {
-        action,
         request_id: convert::request_id(request_id)?,
         level: convert::durability(durability)?,
-        trace: None,
+        ..WriteRequest::new(action)
     })
 }

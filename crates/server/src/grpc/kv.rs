@@ -351,7 +351,7 @@ impl v1::kv_server::Kv for DataService {
         for request in requests {
             match commit(request) {
                 Ok(write) => {
-                    writes.push(WriteRequest { trace: call.trace.clone(), ..write });
+                    writes.push(WriteRequest { trace: call.trace.clone(), flow: call.flow, ..write });
                     malformed.push(None);
                 }
                 Err(error) => malformed.push(Some(error)),

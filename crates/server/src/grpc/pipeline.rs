@@ -66,7 +66,7 @@ pub fn handler(port: Port) -> Handler {
 
 fn open(port: Arc<Port>, request: Request<Body>) -> Result<Response<Body>, Status> {
     let request = tonic::Request::from_http(request);
-    let forwarding = Call::of(&request)?.forwarding;
+    let Call { forwarding, flow, .. } = Call::of(&request)?;
     let (_, mut extensions, body) = request.into_parts();
     let check_caller = extensions.remove::<CallerCheck>().ok_or_else(undetermined)?;
     let reserved = port.budget.reserve_pipeline()?;
@@ -77,7 +77,7 @@ fn open(port: Arc<Port>, request: Request<Body>) -> Result<Response<Body>, Statu
     let instruments = is_metered.then(|| Arc::clone(port.service.telemetry.instruments()));
     let account = port.budget.account(&extensions);
     let (outbox, frames) = Outbox::new(Arc::clone(&port.budget), account, instruments, reserved);
-    let dispatcher = Dispatcher { port, forwarding, outbox, session: current_session() };
+    let dispatcher = Dispatcher { port, flow, forwarding, outbox, session: current_session() };
     let task = tokio::spawn(session::run(dispatcher, check_caller, messages)).abort_handle();
     Ok(response(Body::new(Frames { frames, task })))
 }

@@ -233,7 +233,8 @@ async fn a_full_queue_takes_a_keep_alive() {
     following.abort();
     following.await.unwrap_err();
     commit(&engine, local(vec![put("a", &"x".repeat(5_000))])).await.unwrap();
-    assert!(matches!(commit(&engine, local(vec![put("b", "")])).await, Err(CommitError::QueueFull { .. })));
+    let error = exceed_deadline(&engine, || local(vec![put("b", "")])).await;
+    assert!(matches!(error, CommitError::QueueFull { .. }), "{error}");
     engine.execute(asked(None, Action::KeepAlive(LEASE)), deadline()).await.unwrap();
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use understudy_engine::{
-    Action, Author, Clock, CommitError, Engine, Executed, Item, Lifetime, Output, PutMode, Refusal, Step, StepResult,
+    Action, Clock, CommitError, Engine, Executed, Item, Lifetime, Output, PutMode, Refusal, Step, StepResult,
     SystemClock, Txn, Write,
 };
 use understudy_testkit::clock::TestClock;
@@ -120,7 +120,7 @@ impl Rig {
 }
 
 pub fn asked(request_id: Option<RequestId>, action: Action) -> Write {
-    Write { request_id, action, author: Author::ANYONE, level: DurabilityLevel::On, trace: None }
+    Write { request_id, ..Write::new(action, DurabilityLevel::On) }
 }
 
 pub fn steps(then: Vec<Step>) -> Txn {

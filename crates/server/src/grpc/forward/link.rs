@@ -61,7 +61,8 @@ impl Link {
         let Caller::Client(credentials) = hop.caller else { return Err(undetermined()) };
 
         let mut request = Request::from_parts(trace_metadata(trace), Extensions::new(), message);
-        peer::credentials_to_wire(self.forwarder, credentials).insert_into(request.metadata_mut());
+        let client = peer::credentials_to_wire(self.forwarder, credentials);
+        internal::Forwarded { port: hop.flow.port(), ..client }.insert_into(request.metadata_mut());
         request.set_timeout(hop.deadline.saturating_duration_since(Instant::now()));
         Ok(request)
     }

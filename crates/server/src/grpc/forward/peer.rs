@@ -20,6 +20,7 @@ use understudy_front::methods::Method;
 use understudy_member::view::NodeView;
 use understudy_net::speaker::Speaker;
 use understudy_rules::access::{Caller, Credentials, Login, Name, TokenProblem};
+use understudy_rules::writes::Flow;
 use understudy_types::{NodeId, TimelineId, WatchExt};
 
 use crate::grpc::peers::misdirected;
@@ -40,6 +41,7 @@ pub(super) fn credentials_to_wire(forwarder: internal::Forwarder, from: &Credent
     Forwarded {
         forwarder: Some(forwarder),
         address: from.address.to_string(),
+        port: 0,
         is_tls: from.is_tls,
         token,
         certified: text(&from.certified),
@@ -105,10 +107,12 @@ pub fn forwarded_caller(
     request: &mut http::Request<Body>,
 ) -> Result<Caller, Status> {
     let forwarded = forwarded(request).ok_or_else(misdirected)?;
-    let forwarder = forwarded.forwarder;
+    let Forwarded { forwarder, port, .. } = forwarded;
     check_forwarder(&view.get(), &speaker, forwarder)?;
     let malformed = || RpcError::invalid_argument("the forwarded request has no address of its client");
-    let caller = Caller::Client(credentials_from_wire(forwarded).ok_or_else(malformed)?);
+    let credentials = credentials_from_wire(forwarded).ok_or_else(malformed)?;
+    request.extensions_mut().insert(Flow::Connection((credentials.address, 0).into()).with_port(port));
+    let caller = Caller::Client(credentials);
 
     // A pipeline must not outlast the timeline that its sender means, or the membership of its sender.
     if method.streams_requests {

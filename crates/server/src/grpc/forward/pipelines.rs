@@ -1,6 +1,6 @@
 //! Lets the forwarded commits and transactions of each client share a pipeline to the primary.
 //!
-//! A stream names its client once, in its metadata. Clients with the same credentials share one.
+//! A stream names its client once, in its metadata. Clients with the same credentials share one, and each call names its connection.
 
 use std::sync::Arc;
 
@@ -57,7 +57,11 @@ impl Link {
         };
 
         let left = hop.deadline.saturating_duration_since(Instant::now());
-        let answer = self.pipelines.of(credentials)?.call(message, left, &trace_metadata(trace), open).await?;
+        let answer = self
+            .pipelines
+            .of(credentials)?
+            .call_for(hop.flow.port(), message, left, &trace_metadata(trace), open)
+            .await?;
         Some(answer.map(Response::new))
     }
 }

@@ -218,7 +218,7 @@ mod tests {
 
         for level in DurabilityLevel::ALL.map(Some).into_iter().chain([None]) {
             let request_id = level.map(|_| RequestId::new([7; 16]));
-            let write = WriteRequest { action: Action::Commit(sent.clone().into()), request_id, level, trace: None };
+            let write = WriteRequest { request_id, level, ..WriteRequest::new(Action::Commit(sent.clone().into())) };
             let decoded = grpc::kv::commit(commit(&write, &sent)).unwrap();
             assert_eq!(decoded.action, write.action);
             assert_eq!(decoded.request_id, request_id);

@@ -13,6 +13,7 @@ use super::{kv_client, leases_client, two_phase_client, wire};
 
 impl Link {
     pub async fn write(&self, hop: Hop<'_>, write: &WriteRequest) -> Result<Written, RpcError> {
+        let hop = Hop { flow: write.flow, ..hop };
         let node = self.primary.id();
         let trace = write.trace.as_deref();
         let request_id = || wire::request_id(write);
@@ -87,6 +88,7 @@ impl Link {
     }
 
     pub async fn write_batch(&self, hop: Hop<'_>, writes: &[WriteRequest]) -> WriteResults {
+        let hop = writes.first().map_or(hop, |write| Hop { flow: write.flow, ..hop });
         let mut commits = Vec::with_capacity(writes.len());
         for write in writes {
             let Action::Commit(commit) = &write.action else { return Err(no_call()) };

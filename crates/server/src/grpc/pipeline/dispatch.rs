@@ -30,6 +30,7 @@ use understudy_front::deadline::{wait_deadline, wait_limit};
 use understudy_front::methods::Method;
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, KeyUse};
+use understudy_rules::writes::Flow;
 use understudy_telemetry::handle::ReadTimer;
 use understudy_types::limits;
 
@@ -46,6 +47,7 @@ type Work<'a> = FuturesUnordered<BoxFuture<'a, ()>>;
 
 pub(super) struct Dispatcher {
     pub port: Arc<Port>,
+    pub flow: Flow,
     pub forwarding: Forwarding,
     pub outbox: Outbox,
     /// `None` on the peer port.
@@ -54,14 +56,15 @@ pub(super) struct Dispatcher {
 
 /// What a unary call has in its headers.
 struct Headers {
+    flow: Flow,
     timeout: Option<Duration>,
     trace: Option<Arc<TraceParent>>,
 }
 
 impl Headers {
-    fn of(call: &wire::Call) -> Self {
+    fn of(call: &wire::Call, flow: Flow) -> Self {
         let timeout = (call.timeout_ms > 0).then(|| Duration::from_millis(call.timeout_ms).min(TIMEOUT_MAX));
-        Self { timeout, trace: TraceParent::new(&call.traceparent, &call.tracestate) }
+        Self { flow, timeout, trace: TraceParent::new(&call.traceparent, &call.tracestate) }
     }
 }
 
@@ -189,10 +192,12 @@ impl Dispatcher {
         let missing = || RpcError::invalid_argument("the call has no request; set get, scan, commit or txn");
         let request = call.request.as_ref().ok_or_else(missing)?;
         let (method, message) = request.unary();
-        let reserved = self.port.budget.reserve_call(method, message)?;
+        let is_forwarded = self.forwarding == Forwarding::Never;
+        let flow = if is_forwarded { self.flow.with_port(call.client_port) } else { self.flow };
+        let reserved = self.port.budget.reserve_call(method, flow, message)?;
         let ticket =
             |reserved| Ticket { id: call.id, path: method.path, _reserved: Some(reserved), room: Room::default() };
-        let headers = Headers::of(call);
+        let headers = Headers::of(call, flow);
         let telemetry = &self.port.service.telemetry;
         let arrived = group.arrived;
 
@@ -214,7 +219,7 @@ impl Dispatcher {
                 }
             }
             wire::Request::Commit(_) if reserved.is_complete() && !group.forwards_commits => {
-                let write = WriteRequest { trace: headers.trace, ..kv::commit(decode(message)?)? };
+                let write = WriteRequest { trace: headers.trace, flow, ..kv::commit(decode(message)?)? };
                 let mut open = self.open_call(method, Stage::Commit, arrived);
                 open.enter(|| note_write(&write.action));
                 group.commits.push(write);
@@ -250,6 +255,7 @@ impl Dispatcher {
         let deadline = wait_deadline(headers.timeout);
         let call = Call {
             caller,
+            flow: headers.flow,
             forwarding: self.forwarding,
             deadline: headers.timeout.map(|_| deadline),
             room: self.outbox.room(deadline),

@@ -27,6 +27,8 @@ pub struct Call {
     pub traceparent: String,
     #[prost(string, tag = "4")]
     pub tracestate: String,
+    #[prost(uint32, tag = "9")]
+    pub client_port: u32,
     #[prost(oneof = "Request", tags = "5, 6, 7, 8")]
     pub request: Option<Request>,
 }

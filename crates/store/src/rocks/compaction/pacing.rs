@@ -5,7 +5,9 @@
 //! and looks like a stalled applier. Here the rate is halved with each further L0 file, so writes settle at the rate of
 //! the compactions and always make progress.
 //!
-//! The store itself never waits. It names the [pause](crate::Store::pause), which the applier makes without holding a lock.
+//! The store itself never waits. It names the [pace](crate::Store::pace), which the primary keeps before the WAL. A pause of the
+//! applier delays every client, so it is the last defence, as in a replay or on a standby outside the sync list: the store asks for a
+//! [pause](crate::Store::pause) only when the writes exceed twice the pace.
 
 use std::time::{Duration, Instant};
 
@@ -15,15 +17,16 @@ use rocksdb::properties::num_files_at_level;
 use crate::rocks::options::{DATA, REQUESTS};
 use crate::rocks::tuning::{
     L0_PACING_TRIGGER, PACING_BYTES_PER_CHECK, PACING_BYTES_PER_SECOND_FIRST, PACING_BYTES_PER_SECOND_MIN,
-    PACING_PAUSE_MAX, PACING_PAUSED_PER_WARNING, PACING_WARNING_INTERVAL, SORTED_RUNS_PER_L0_FILE,
+    PACING_LEAD_MAX, PACING_PAUSE_MAX, PACING_PAUSED_PER_WARNING, PACING_WARNING_INTERVAL, SORTED_RUNS_PER_L0_FILE,
 };
 
 #[derive(Debug, Default)]
 pub(crate) struct Pacer {
     /// What was written since the last check.
     bytes: u64,
-    /// The time of the last check, or the end of the pause that it began.
-    resumes_at: Option<Instant>,
+    pace: Option<u64>,
+    /// When the writes so far would end at the allowed rate, but not before the last check.
+    due_at: Option<Instant>,
     /// The pauses since the last warning.
     paused: Duration,
     paused_in_all: Duration,
@@ -33,19 +36,21 @@ pub(crate) struct Pacer {
 impl Pacer {
     /// How long to wait before the next write.
     pub(crate) fn pause(&self, now: Instant) -> Duration {
-        self.resumes_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
+        self.due_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now + PACING_LEAD_MAX))
     }
 
     pub(crate) fn paused_in_all(&self) -> Duration {
         self.paused_in_all
     }
 
-    pub(crate) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<(), rocksdb::Error> {
+    /// Returns the pace.
+    pub(crate) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<Option<u64>, rocksdb::Error> {
         self.bytes += bytes as u64;
         if self.bytes < PACING_BYTES_PER_CHECK {
-            return Ok(());
+            return Ok(self.pace);
         }
         let l0_files = l0_files(db)?;
+        self.pace = pace_for(l0_files);
         let time = time_for(l0_files, std::mem::take(&mut self.bytes));
         self.charge(time, now);
         if let Some(paused) = self.take_warning(now) {
@@ -55,7 +60,7 @@ impl Pacer {
                 "writes are slowed down, because compactions are behind; unless this is a bulk load, check the disk and the CPUs"
             );
         }
-        Ok(())
+        Ok(self.pace)
     }
 
     /// The pauses to warn of, if a warning is due.
@@ -71,7 +76,7 @@ impl Pacer {
     /// The writes since the last check should have taken `time`. The pause is what they have not taken of it.
     fn charge(&mut self, time: Duration, now: Instant) {
         let before = self.pause(now);
-        self.resumes_at = Some((self.resumes_at.unwrap_or(now) + time).clamp(now, now + PACING_PAUSE_MAX));
+        self.due_at = Some((self.due_at.unwrap_or(now) + time).clamp(now, now + PACING_LEAD_MAX + PACING_PAUSE_MAX));
 
         let added = self.pause(now).saturating_sub(before);
         self.paused += added;
@@ -88,11 +93,15 @@ fn l0_files(db: &DB) -> Result<u64, rocksdb::Error> {
     Ok(files(DATA)?.max(files(REQUESTS)? / u64::from(SORTED_RUNS_PER_L0_FILE)))
 }
 
-/// How long `bytes` take at the rate that is allowed.
+fn pace_for(l0_files: u64) -> Option<u64> {
+    let halvings = l0_files.checked_sub(L0_PACING_TRIGGER)?;
+    Some((PACING_BYTES_PER_SECOND_FIRST >> halvings.min(63)).max(PACING_BYTES_PER_SECOND_MIN))
+}
+
+/// How long `bytes` take at the rate that the applier is allowed: the pace for one file less.
 fn time_for(l0_files: u64, bytes: u64) -> Duration {
-    let Some(halvings) = l0_files.checked_sub(L0_PACING_TRIGGER) else { return Duration::ZERO };
-    let rate = (PACING_BYTES_PER_SECOND_FIRST >> halvings.min(63)).max(PACING_BYTES_PER_SECOND_MIN);
-    Duration::from_secs_f64(bytes as f64 / rate as f64)
+    let rate = pace_for(l0_files.saturating_sub(1));
+    rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(bytes as f64 / rate as f64))
 }
 
 #[cfg(test)]
@@ -105,8 +114,9 @@ mod tests {
 
     #[test]
     fn each_further_file_halves_the_rate_but_writes_never_stop() {
-        let millis = [11, 12, 16, 18, 20, 1_000].map(|files| time_for(files, 1 << 20).as_millis());
+        let millis = [12, 13, 17, 19, 21, 1_000].map(|files| time_for(files, 1 << 20).as_millis());
         assert_eq!(millis, [0, 15, 250, 1_000, 4_000, 4_000]);
+        assert_eq!([11, 12, 18, 1_000].map(pace_for), [None, Some(64 << 20), Some(1 << 20), Some(256 << 10)]);
     }
 
     #[test]
@@ -117,18 +127,33 @@ mod tests {
             pace.charge(Duration::from_millis(time_ms), now);
             pace.pause(now).as_millis()
         };
-        assert_eq!(write_after(0, 100), 100);
+        assert_eq!(write_after(0, 2_100), 100);
         assert_eq!(write_after(100 + 30, 100), 70);
         assert_eq!(write_after(60_000, 100), 0);
-        assert_eq!(write_after(0, 100), 100);
+        assert_eq!(write_after(0, 2_100), 100);
         assert_eq!(write_after(0, 100), 200, "a pause that was skipped is still owed");
         assert_eq!(write_after(0, 60_000), PACING_PAUSE_MAX.as_millis());
+    }
+
+    #[test]
+    fn large_commits_that_keep_the_pace_cause_no_pause() {
+        for files in 12..=20 {
+            let mut pacer = Pacer::default();
+            let mut now = Instant::now();
+            for _ in 0..100 {
+                now += Duration::from_secs_f64(f64::from(1 << 20) / pace_for(files).unwrap() as f64);
+                pacer.charge(Duration::ZERO, now);
+                pacer.charge(time_for(files, 1 << 20), now);
+            }
+            assert_eq!(pacer.paused_in_all(), Duration::ZERO, "{files} files");
+        }
     }
 
     #[test]
     fn a_long_load_warns_rarely_and_not_after_its_end() {
         let mut pace = Pacer::default();
         let began = Instant::now();
+        pace.charge(PACING_LEAD_MAX, began);
         let warns = |second: &u64| {
             let now = began + Duration::from_secs(*second);
             pace.charge(Duration::from_secs(u64::from(*second < 1_000)), now);
@@ -162,7 +187,7 @@ mod tests {
             pause
         };
         assert_eq!(pause_after(1 << 10), Duration::ZERO);
-        assert_eq!(pause_after(1_023 << 10), Duration::from_millis(250));
+        assert_eq!(pause_after((18 << 20) - (1 << 10)), Duration::from_millis(250));
         store.compact();
         assert_eq!(pause_after(1 << 20), Duration::ZERO);
         assert_eq!(pace.paused_in_all(), Duration::from_millis(250));

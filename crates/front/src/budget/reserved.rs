@@ -1,41 +1,10 @@
-//! One limit, and what one request has of the limits.
+//! What one request has of the limits.
 
-use std::sync::Arc;
-
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use understudy_api::error::RpcError;
+use understudy_rules::writes::Flow;
 
-/// One limit and its current use. It serves waiting requests in the order of their arrival.
-#[derive(Debug, Clone)]
-pub(super) struct Share {
-    pub max: usize,
-    free: Arc<Semaphore>,
-    /// For the error message, for example "requests are in progress".
-    doing: &'static str,
-}
-
-impl Share {
-    pub fn new(max: usize, doing: &'static str) -> Self {
-        Self { max, free: Arc::new(Semaphore::new(max)), doing }
-    }
-
-    pub fn try_take(&self, amount: usize) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.free).try_acquire_many_owned(u32::try_from(amount).ok()?).ok()
-    }
-
-    async fn take(&self, amount: usize, deadline: Instant) -> Option<OwnedSemaphorePermit> {
-        if amount > self.max {
-            return None;
-        }
-        let taken = Arc::clone(&self.free).acquire_many_owned(u32::try_from(amount).ok()?);
-        timeout_at(deadline, taken).await.ok()?.ok()
-    }
-
-    pub fn refusal(&self) -> RpcError {
-        RpcError::node_busy("the request", self.max, self.doing)
-    }
-}
+use super::share::{Permit, Share};
 
 /// The parts of a request. Each request takes them in this order, and waits for each in a different share, so waiting
 /// requests cannot deadlock.
@@ -49,7 +18,8 @@ pub(super) enum Part {
 /// What a request has, and what it still lacks. Dropping it returns the reservations.
 #[derive(Debug, Default)]
 pub struct Reserved {
-    parts: [Option<OwnedSemaphorePermit>; 3],
+    pub(super) flow: Flow,
+    parts: [Option<Permit>; 3],
     missing: Vec<Missing>,
 }
 
@@ -63,13 +33,17 @@ struct Missing {
 }
 
 impl Reserved {
+    pub(super) fn new(flow: Flow) -> Self {
+        Self { flow, ..Self::default() }
+    }
+
     pub fn is_complete(&self) -> bool {
         self.missing.is_empty()
     }
 
     pub(super) fn try_add(&mut self, part: Part, share: &Share, amount: usize) -> bool {
         if self.is_complete() {
-            self.parts[part as usize] = share.try_take(amount);
+            self.parts[part as usize] = share.try_take(self.flow, amount);
         }
         self.parts[part as usize].is_some()
     }
@@ -92,8 +66,7 @@ impl Reserved {
     /// A message that was converted from `text` takes over that reservation if it can, so that it does not wait twice.
     pub(super) fn add_message(&mut self, share: &Share, amount: usize, mut text: Self) {
         let permit = text.parts[Part::Message as usize].take();
-        let usable = permit.filter(|permit| self.is_complete() && Arc::ptr_eq(permit.semaphore(), &share.free));
-        match usable.and_then(|mut permit| permit.split(amount)) {
+        match permit.filter(|_| self.is_complete()).and_then(|permit| permit.shrink(share, amount)) {
             Some(permit) => self.parts[Part::Message as usize] = Some(permit),
             None => self.add(Part::Message, share, amount),
         }
@@ -106,10 +79,10 @@ impl Reserved {
 
     pub(super) async fn complete(mut self, deadline: Instant) -> Result<Self, RpcError> {
         for Missing { part, share, amount, overflow } in std::mem::take(&mut self.missing) {
-            let taken = match (share.try_take(amount), overflow) {
+            let taken = match (share.try_take(self.flow, amount), overflow) {
                 (Some(taken), _) => Some(taken),
-                (None, Some(overflow)) => overflow.take(amount.min(overflow.max), deadline).await,
-                (None, None) => share.take(amount, deadline).await,
+                (None, Some(overflow)) => overflow.take(self.flow, amount.min(overflow.max), deadline).await,
+                (None, None) => share.take(self.flow, amount, deadline).await,
             };
             self.parts[part as usize] = Some(taken.ok_or_else(|| share.refusal())?);
         }
@@ -121,24 +94,18 @@ impl Reserved {
 mod tests {
     use super::*;
 
-    impl Share {
-        pub fn used(&self) -> usize {
-            self.max - self.free.available_permits()
-        }
-    }
-
     #[tokio::test(start_paused = true)]
     async fn fields_use_the_overflow_only_if_the_messages_leave_no_room() {
         for (message, overflow_left) in [(10, 5), (100, 0)] {
             let [share, overflow] = [100, 5].map(|max| Share::new(max, ""));
-            let other = share.try_take(100);
+            let other = share.try_take(Flow::Server, 100);
             let mut reserved = Reserved::default();
             reserved.add(Part::Message, &share, message);
             reserved.add_fields(&share, &overflow, 20);
 
             drop(other);
             let _reserved = reserved.complete(Instant::now()).await.unwrap();
-            assert_eq!(overflow.free.available_permits(), overflow_left);
+            assert_eq!(overflow.max - overflow.used(), overflow_left);
         }
     }
 
@@ -147,7 +114,7 @@ mod tests {
         let share = Share::new(100, "");
         let mut text = Reserved::default();
         text.add(Part::Message, &share, 80);
-        let mut next = Box::pin(share.take(80, Instant::now() + std::time::Duration::from_secs(1)));
+        let mut next = Box::pin(share.take(Flow::Server, 80, Instant::now() + std::time::Duration::from_secs(1)));
         assert!(futures::poll!(&mut next).is_pending());
 
         let mut reserved = Reserved::default();

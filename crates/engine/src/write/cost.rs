@@ -1,0 +1,60 @@
+//! What a write asks of the store, as far as the request shows it.
+
+use bytes::Bytes;
+use understudy_rules::writes::cost;
+use understudy_types::limits::COMMIT_OPERATIONS_MAX;
+use understudy_wal::{DecodedRecord, Op, Record};
+
+use crate::txn::{Step, Txn, TxnSize};
+use crate::write::request::Action;
+
+/// A guess at the keys that the deletion of a range without a limit finds.
+const UNLIMITED_RANGE_KEYS: u64 = 100;
+
+pub(crate) fn of_request(action: &Action, size: TxnSize) -> u64 {
+    let mut found_keys = 0_u64;
+    for step in action.txn().into_iter().flat_map(|txn| txn.all_steps()) {
+        if let Step::DeleteRange { keys, limit, .. } = step
+            && keys.as_single().is_none()
+        {
+            found_keys = found_keys.saturating_add(limit.unwrap_or(UNLIMITED_RANGE_KEYS));
+        }
+    }
+    cost(size.bytes, size.parts + found_keys.min(COMMIT_OPERATIONS_MAX as u64) as usize)
+}
+
+pub(crate) fn of_record(decoded: &DecodedRecord) -> u64 {
+    let Record::Commit(commit) = &decoded.record else { return cost(0, 0) };
+    let bytes = commit.ops.iter().chain(&commit.system).map(|op| op.key().len() + op.value().len()).sum();
+    cost(bytes, commit.ops.len() + commit.system.len())
+}
+
+/// Adds the users' keys that the action names. They are copied, because a read may outlast the memory of its request.
+pub(crate) fn add_named_keys(action: &Action, keys: &mut Vec<Bytes>) {
+    let add = |key: &Bytes| keys.push(Bytes::copy_from_slice(key));
+    match action {
+        Action::Commit(commit) => {
+            commit.ops.iter().map(Op::key).chain(commit.preconditions.iter().map(|it| &it.key)).for_each(add);
+        }
+        Action::Txn(txn) | Action::Prepare { txn, .. } => keys_of_txn(txn).for_each(add),
+        Action::Merge(merge) => merge.changes.iter().map(|change| &change.key).for_each(add),
+        Action::Revert(revert) => revert.keys.iter().map(|old| &old.key).for_each(add),
+        Action::Grant { .. }
+        | Action::KeepAlive(_)
+        | Action::Revoke(_)
+        | Action::Finish { .. }
+        | Action::Slot(..)
+        | Action::Subscription(..)
+        | Action::Sweep { .. }
+        | Action::Revisions(_) => {}
+    }
+}
+
+fn keys_of_txn(txn: &Txn) -> impl Iterator<Item = &Bytes> {
+    let of_steps = txn.all_steps().filter_map(|step| match step {
+        Step::Get { key } | Step::Put { key, .. } | Step::Delete { key, .. } | Step::Increment { key, .. } => Some(key),
+        Step::Range { keys, .. } | Step::DeleteRange { keys, .. } => keys.as_single(),
+        Step::Txn(_) => None,
+    });
+    txn.all_compares().filter_map(|compare| compare.keys.as_single()).chain(of_steps)
+}

@@ -1,0 +1,262 @@
+//! Keeps the sequencer from waiting for the disk, as far as a write names its keys.
+//!
+//! While lookups are slow, the sequencer reads keys only from the store's caches. At a miss, the write goes back to the head of its
+//! flow. Threads read its keys and those of the writes behind it, while other flows go on. Then the write is decided anew, with
+//! ordinary reads. So the threads only warm the caches, and neither their results nor their errors matter.
+//!
+//! A read from the kernel's page cache costs less than waking a thread, so nothing of this happens while lookups are fast.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::{Condvar, Mutex};
+use understudy_rules::writes::Flow;
+use understudy_store::{Scan, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue};
+use understudy_types::Lsn;
+
+use crate::session::Session;
+use crate::shared::Shared;
+use crate::threads;
+
+/// The keys of further writes of the flow are read too, until there are this many.
+pub(crate) const JOB_KEYS: usize = 1_000;
+/// A thread reads at most this many keys of a job in one turn.
+const TURN_KEYS_MAX: usize = 8;
+/// Only a few large jobs run at once, so that their blocks are still cached when the sequencer needs them.
+const LARGE_JOB_KEYS: usize = 128;
+const LARGE_JOBS_MAX: usize = 2;
+
+const SLOW_LOOKUP: Duration = Duration::from_micros(150);
+/// A slow lookup counts as much as this many fast ones. Rarer ones may be due to preemption.
+const SLOW_WEIGHT: u32 = 32;
+const SLOW_SCORE: u32 = 3 * SLOW_WEIGHT;
+/// After this time, the sequencer tries the disk again.
+const SLOW_PERIOD: Duration = Duration::from_secs(1);
+
+/// Whether the recent lookups of the sequencer have waited for the disk.
+#[derive(Debug, Default)]
+pub(crate) struct DiskLatency {
+    score: u32,
+    slow_until: Option<Instant>,
+}
+
+impl DiskLatency {
+    fn note(&mut self, began: Instant, ended: Instant) {
+        let is_slow = ended.saturating_duration_since(began) >= SLOW_LOOKUP;
+        self.score = if is_slow { SLOW_SCORE.min(self.score + SLOW_WEIGHT) } else { self.score.saturating_sub(1) };
+        self.slow_until = (self.score == SLOW_SCORE).then(|| ended + SLOW_PERIOD);
+    }
+}
+
+/// The sequencer's view of the store.
+pub(crate) struct Lookups<'a> {
+    shared: &'a Shared,
+    at: Lsn,
+    disk: Box<dyn Snapshot + 'a>,
+    cached: Option<Box<dyn Snapshot + 'a>>,
+    latency: &'a mut DiskLatency,
+    /// Whether the lookup of a user's key may fail instead of waiting for a slow disk.
+    pub may_miss: bool,
+    /// A lookup has failed for that reason.
+    pub has_missed: bool,
+}
+
+impl<'a> Lookups<'a> {
+    pub fn new(shared: &'a Shared, at: Lsn, latency: &'a mut DiskLatency) -> Self {
+        Self { shared, at, disk: shared.store.snapshot(at), cached: None, latency, may_miss: false, has_missed: false }
+    }
+
+    fn look_up<T>(&mut self, read: impl FnOnce(&mut dyn Snapshot) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        if !self.may_miss {
+            return read(&mut *self.disk);
+        }
+
+        let shared = self.shared;
+        let began = shared.clock.monotonic();
+        if self.latency.slow_until.is_some_and(|until| began < until) {
+            self.cached = self.cached.take().or_else(|| shared.store.cached_snapshot(self.at));
+            if let Some(cached) = &mut self.cached {
+                return read(&mut **cached).inspect_err(|_| self.has_missed = true);
+            }
+        }
+        let found = read(&mut *self.disk);
+        self.latency.note(began, shared.clock.monotonic());
+        found
+    }
+}
+
+impl Snapshot for Lookups<'_> {
+    fn get(&mut self, space: Space, key: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError> {
+        match space {
+            Space::User => self.look_up(|snapshot| snapshot.get(space, key, values)),
+            Space::System => self.disk.get(space, key, values),
+        }
+    }
+
+    fn last_write(&mut self, key: &[u8]) -> Result<Lsn, StoreError> {
+        self.look_up(|snapshot| snapshot.last_write(key))
+    }
+
+    fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
+        self.disk.scan(scan)
+    }
+}
+
+/// The reads for one flow, which is suspended meanwhile.
+struct Job {
+    flow: Flow,
+    unread: Vec<Bytes>,
+    /// The threads that are reading some of its keys.
+    readers: usize,
+    is_large: bool,
+}
+
+#[derive(Default)]
+struct Jobs {
+    /// In the order of their next turns.
+    running: VecDeque<Job>,
+    large_waiting: VecDeque<Job>,
+    is_closed: bool,
+}
+
+impl Jobs {
+    fn add(&mut self, flow: Flow, unread: Vec<Bytes>) {
+        let job = Job { flow, is_large: unread.len() > LARGE_JOB_KEYS, unread, readers: 0 };
+        if job.is_large && self.running.iter().filter(|job| job.is_large).count() >= LARGE_JOBS_MAX {
+            self.large_waiting.push_back(job);
+        } else {
+            self.running.push_back(job);
+        }
+    }
+
+    fn begin_turn(&mut self, threads: usize) -> Option<(Flow, Vec<Bytes>)> {
+        let index = self.running.iter().position(|job| !job.unread.is_empty())?;
+        let mut job = self.running.remove(index)?;
+        let count = (job.unread.len() / threads).clamp(1, TURN_KEYS_MAX);
+        let turn = (job.flow, job.unread.split_off(job.unread.len() - count));
+        job.readers += 1;
+        self.running.push_back(job);
+        Some(turn)
+    }
+
+    /// Returns whether the job is done.
+    fn end_turn(&mut self, flow: Flow) -> bool {
+        let index = self.running.iter().rposition(|job| job.flow == flow).expect("a job runs while it has readers");
+        let job = &mut self.running[index];
+        job.readers -= 1;
+        let is_done = job.readers == 0 && job.unread.is_empty();
+        if is_done && self.running.remove(index).is_some_and(|job| job.is_large) {
+            self.running.extend(self.large_waiting.pop_front());
+        }
+        is_done
+    }
+}
+
+struct Pool {
+    shared: Arc<Shared>,
+    session: Arc<Session>,
+    jobs: Mutex<Jobs>,
+    changed: Condvar,
+}
+
+impl Pool {
+    fn work(&self) {
+        while let Some((flow, keys)) = self.next_turn() {
+            let mut snapshot = self.shared.store.snapshot(self.shared.visible_now().lsn);
+            // A seal waits for this thread.
+            for key in keys.iter().take_while(|_| self.session.closed().is_none()) {
+                drop(snapshot.get(Space::User, key, Values::Omit));
+            }
+
+            let is_done = self.jobs.lock().end_turn(flow);
+            if is_done {
+                self.session.queue.resume(flow);
+            }
+        }
+    }
+
+    fn next_turn(&self) -> Option<(Flow, Vec<Bytes>)> {
+        let mut jobs = self.jobs.lock();
+        while !jobs.is_closed {
+            if let Some(turn) = jobs.begin_turn(self.shared.config.readers_max) {
+                if jobs.running.iter().any(|job| !job.unread.is_empty()) {
+                    self.changed.notify_one();
+                }
+                return Some(turn);
+            }
+            self.changed.wait(&mut jobs);
+        }
+        None
+    }
+}
+
+/// The threads. They begin with the first job, and end when this is dropped.
+pub(crate) struct Readers {
+    pool: Arc<Pool>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Readers {
+    pub fn new(shared: Arc<Shared>, session: Arc<Session>) -> Self {
+        let pool = Pool { shared, session, jobs: Mutex::default(), changed: Condvar::new() };
+        Self { pool: Arc::new(pool), threads: Vec::new() }
+    }
+
+    /// Reads the keys, and then resumes the flow.
+    pub fn read(&mut self, flow: Flow, keys: Vec<Bytes>) {
+        while self.threads.len() < self.pool.shared.config.readers_max {
+            let pool = Arc::clone(&self.pool);
+            let Ok(thread) = threads::spawn(&self.pool.shared, "read-ahead", move || pool.work()) else { break };
+            self.threads.push(thread);
+        }
+
+        if keys.is_empty() || self.threads.is_empty() {
+            self.pool.session.queue.resume(flow);
+        } else {
+            self.pool.jobs.lock().add(flow, keys);
+            self.pool.changed.notify_one();
+        }
+    }
+}
+
+impl Drop for Readers {
+    fn drop(&mut self) {
+        self.pool.jobs.lock().is_closed = true;
+        self.pool.changed.notify_all();
+        self.threads.drain(..).map(Some).for_each(threads::join);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rare_slow_lookups_do_not_make_a_disk_slow() {
+        for (one_in, expected) in [(1, true), (20, true), (40, false)] {
+            let mut latency = DiskLatency::default();
+            let now = Instant::now();
+            let is_slow = (0..1_000).any(|lookup| {
+                latency.note(now, now + SLOW_LOOKUP * u32::from(lookup % one_in == 0));
+                latency.slow_until.is_some()
+            });
+            assert_eq!(is_slow, expected, "one in {one_in}");
+        }
+    }
+
+    #[test]
+    fn jobs_take_turns_but_only_two_large_ones_at_once() {
+        let mut jobs = Jobs::default();
+        for (port, keys) in [(1, 900), (2, 900), (3, 200), (4, 2)] {
+            jobs.add(Flow::Connection(([127, 0, 0, 1], port).into()), vec![Bytes::new(); keys]);
+        }
+        let mut done = Vec::new();
+        while let Some((flow, _)) = jobs.begin_turn(4) {
+            done.extend(jobs.end_turn(flow).then(|| flow.port()));
+        }
+        assert_eq!(done, [4, 1, 2, 3]);
+    }
+}

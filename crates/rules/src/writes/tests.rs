@@ -1,0 +1,214 @@
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::pace::{ApplyMeter, Bottleneck, Pressure, standby_rate};
+use super::*;
+use crate::failover::election::fixture::{id, new_cluster, report};
+use crate::health::observation::{NodeReport, Observations, Observed, StreamState};
+use crate::state::ClusterState;
+
+const MIB: u64 = 1 << 20;
+const SLOW: Gate = Gate::Paced { rate: MIB, by: Bottleneck::Compactions };
+
+pub(super) fn flow(client: u8) -> Flow {
+    Flow::Connection(SocketAddr::from(([127, 0, 0, 1], client.into())))
+}
+
+/// A letter is a write of that client: a capital of 1 MiB, otherwise of 64 bytes. `!` is an urgent write of client a.
+#[derive(Default)]
+struct Queue {
+    schedule: Schedule<char>,
+    pushed: u64,
+}
+
+impl Queue {
+    fn push(&mut self, writes: &str) {
+        for item in writes.chars() {
+            let client = if item == '!' { b'a' } else { item.to_ascii_lowercase() as u8 };
+            let cost = if item.is_uppercase() { MIB } else { OVERHEAD_BYTES };
+            self.pushed += 1;
+            self.schedule.push(Turn { flow: flow(client), number: self.pushed, cost, item }, item == '!');
+        }
+    }
+
+    fn take(&mut self, gate: Gate, ms: u64) -> Option<char> {
+        let Next::Write(turn) = self.schedule.take(gate, Duration::from_millis(ms), u64::MAX) else { return None };
+        Some(turn.item)
+    }
+
+    fn drain(&mut self, gate: Gate, ms: u64) -> String {
+        std::iter::from_fn(|| self.take(gate, ms)).collect()
+    }
+}
+
+#[test]
+fn the_next_write_follows_from_urgency_cost_and_the_gate() {
+    for (arrivals, gate, expected) in [
+        ("abc", Gate::Open, "abc"),
+        ("aaabbb", Gate::Open, "ababab"),
+        ("AAABB", Gate::Open, "ABABA"),
+        ("AABccc", Gate::Open, "cccABA"),
+        ("AaAa", Gate::Open, "AaAa"),
+        ("AAb!", Gate::Open, "!bAA"),
+        ("AAb!", SLOW, "!b"),
+        ("Aa", SLOW, ""),
+        ("Ab!", Gate::UrgentOnly(Bottleneck::UnconfirmedWal), "!"),
+        ("Ab!", Gate::Closed, ""),
+    ] {
+        let mut queue = Queue::default();
+        queue.push(arrivals);
+        assert_eq!(queue.drain(gate, 1), expected, "{arrivals} at {gate:?}");
+    }
+}
+
+#[test]
+fn a_flood_of_urgent_writes_gets_half() {
+    let mut queue = Queue::default();
+    queue.push(&"!".repeat(1_027));
+    queue.push("bbb");
+    assert_eq!(queue.drain(Gate::Open, 0)[1_024..], *"b!b!b!");
+}
+
+#[test]
+fn batch_jobs_get_the_pace_and_a_quiet_client_never_waits() {
+    let mut queue = Queue::default();
+    queue.push("ABCDEFGHABCDEFGH");
+    let mut batches = String::new();
+    for ms in (10..10_500).step_by(10) {
+        queue.push("z");
+        let taken = queue.drain(SLOW, ms);
+        assert!(taken.contains('z'), "after {ms} ms");
+        batches += &taken.replace('z', "");
+    }
+    assert_eq!(batches, "ABCDEFGHAB");
+}
+
+#[test]
+fn a_large_write_does_not_starve_beside_endless_small_ones() {
+    let mut queue = Queue::default();
+    queue.push("Abc");
+    let mut passed = 0;
+    let mut ms = 0;
+    loop {
+        match queue.take(SLOW, ms) {
+            Some('A') => break,
+            Some(small) => {
+                passed += OVERHEAD_BYTES;
+                queue.push(&small.to_string());
+            }
+            None => ms += 10,
+        }
+        assert!(passed <= 2 * MIB && ms <= 3_100, "{passed} bytes in {ms} ms");
+    }
+}
+
+#[test]
+fn the_largest_write_saves_up_for_four_seconds() {
+    let mut queue = Queue::default();
+    queue.schedule.push(Turn { flow: Flow::Undo, number: 0, cost: 12 * MIB, item: 'A' }, false);
+    assert_eq!((0..20_000).step_by(100).find(|ms| queue.take(SLOW, *ms).is_some()), Some(4_100));
+}
+
+#[test]
+fn a_removed_write_costs_its_client_nothing() {
+    let mut queue = Queue::default();
+    queue.push("BAa");
+    queue.schedule.remove(flow(b'a'), &(2..3));
+    assert_eq!(queue.drain(Gate::Open, 0), "aB");
+}
+
+#[test]
+fn a_long_queue_is_full_first_for_those_who_fill_it() {
+    let mut queue = Queue::default();
+    for expected in [[false, false], [true, false], [true, true]] {
+        assert_eq!([b'a', b'b'].map(|client| queue.schedule.is_full_for(flow(client), 4)), expected);
+        queue.push("aa");
+    }
+}
+
+#[test]
+fn the_slowest_stage_sets_the_gate() {
+    let paced = |rate, by| Gate::Paced { rate, by };
+    // In MiB: unconfirmed, unapplied, the rates of the store and of the standbys.
+    for (unconfirmed, unapplied, store, standby, expected) in [
+        (0, 0, None, None, Gate::Open),
+        (60, 0, None, None, paced(90 * MIB, Bottleneck::Applier)),
+        (60, 10, None, None, paced(40 * MIB, Bottleneck::Applier)),
+        (60, 50, None, None, paced(MIB / 4, Bottleneck::Applier)),
+        (0, 0, Some(8), Some(16), paced(8 * MIB, Bottleneck::Compactions)),
+        (9, 1, Some(8), Some(4), paced(4 * MIB, Bottleneck::StandbyCompactions)),
+        (64, 0, Some(8), None, Gate::UrgentOnly(Bottleneck::UnconfirmedWal)),
+        (64, 60, None, None, Gate::UrgentOnly(Bottleneck::Applier)),
+        (256, 0, None, None, Gate::Closed),
+    ] {
+        let pressure = Pressure {
+            unconfirmed_bytes: unconfirmed * MIB,
+            unconfirmed_bytes_max: 64 * MIB,
+            unapplied_bytes: unapplied * MIB,
+            apply_rate: Some(80 * MIB),
+            store_rate: store.map(|mib| mib * MIB),
+            standby_rate: standby.map(|mib| mib * MIB),
+        };
+        assert_eq!(Gate::of(&pressure), expected, "{pressure:?}");
+    }
+}
+
+/// A model in steps of a millisecond, with an applier that does 64 KiB in each.
+#[test]
+fn at_any_distance_the_applier_stays_busy_and_its_backlog_small() {
+    const STEP: u64 = 64 << 10;
+    for round_trip_ms in [1, 50, 150] {
+        let mut queue = Queue::default();
+        queue.push(&"A".repeat(1_000));
+        let mut in_transit = VecDeque::from(vec![0; round_trip_ms]);
+        let mut pressure =
+            Pressure { unconfirmed_bytes_max: 64 * MIB, apply_rate: Some(1_000 * STEP), ..Pressure::default() };
+        let mut total = 0;
+        for ms in 0..5_000 {
+            let admitted = queue.take(Gate::of(&pressure), ms).map_or(0, |_| MIB);
+            in_transit.push_back(admitted);
+            pressure.unconfirmed_bytes += admitted;
+            pressure.unapplied_bytes += in_transit.pop_front().unwrap();
+            assert!(pressure.unapplied_bytes < 4 * MIB, "{round_trip_ms} ms: {pressure:?}");
+
+            let applied = pressure.unapplied_bytes.min(STEP);
+            pressure.unapplied_bytes -= applied;
+            pressure.unconfirmed_bytes -= applied;
+            total += applied;
+        }
+        assert!(total > 4_800 * STEP, "{round_trip_ms} ms: {total}");
+    }
+}
+
+#[test]
+fn a_stall_of_the_applier_is_forgotten_with_the_next_measurement() {
+    let mut meter = ApplyMeter::default();
+    let rates = [(2, 20), (2, 20), (1, 60_000), (4, 80)].map(|(mib, ms)| {
+        meter.note_batch(mib * MIB, Duration::from_millis(ms));
+        meter.rate().map(|rate| rate / MIB)
+    });
+    assert_eq!(rates, [None, Some(100), Some(4), Some(50)]);
+}
+
+#[test]
+fn only_a_working_standby_in_the_sync_list_sets_a_pace() {
+    let rate = |now_ms, change: fn(&mut ClusterState, &mut NodeReport)| {
+        let mut state = new_cluster(3);
+        state.sync.members = [id(2), id(3)].into();
+        let mut standby = NodeReport { stream_state: StreamState::Streaming, ..report(2, 1, 500) };
+        standby.health.store_rate = Some(8 * MIB);
+        change(&mut state, &mut standby);
+        let nodes = [(id(2), Observed::own(Arc::new(standby), 0))].into();
+        standby_rate(&state, &Observations { me: id(1), phase_since_ms: 0, nodes }, now_ms)
+    };
+    assert_eq!(rate(0, |_, _| {}), Some(8 * MIB));
+    assert_eq!(rate(0, |_, it| it.health.store_rate = Some(1)), Some(MIB));
+    assert_eq!(rate(0, |_, it| it.health.store_rate = None), None);
+    assert_eq!(rate(2_000, |_, _| {}), None);
+    assert_eq!(rate(0, |_, it| it.health.apply_stuck_ms = 2_000), None);
+    assert_eq!(rate(0, |_, it| it.health.flush_stuck_ms = 2_000), None);
+    assert_eq!(rate(0, |_, it| it.health.space.refuses_wal = true), None);
+    assert_eq!(rate(0, |_, it| it.stream_state = StreamState::Startup), None);
+    assert_eq!(rate(0, |state, _| state.sync.members.clear()), None);
+    assert_eq!(rate(0, |state, _| state.members.get_mut(&id(2)).unwrap().tags.apply_delay_ms = 1), None);
+}
