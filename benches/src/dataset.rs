@@ -24,11 +24,21 @@ pub struct Dataset {
     pub is_shuffled: bool,
     /// Understudy runs with `linearizable_reads = lease`.
     pub has_read_leases: bool,
+    /// Rows can make the disk of the servers [cold](crate::cold_disk).
+    pub has_cold_disk: bool,
 }
 
 impl Dataset {
     pub const fn new(keys: u64, value_bytes: usize) -> Self {
-        Self { keys, value_bytes, overwrites: 0, memory_mib: None, is_shuffled: false, has_read_leases: false }
+        Self {
+            keys,
+            value_bytes,
+            overwrites: 0,
+            memory_mib: None,
+            is_shuffled: false,
+            has_read_leases: false,
+            has_cold_disk: false,
+        }
     }
 
     /// The key at this place in the order of loading.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::WAIT_MAX;
 use cluster_tests::process::{Launch, Server, tail};
+use futures::FutureExt;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use understudy_workload::Schedule;
@@ -24,9 +25,35 @@ use crate::worker::{self, Worker};
 const WARM_UP: Duration = Duration::from_millis(300);
 const INTERVAL_SECONDS: u64 = 10;
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);
+/// Longer than any turn.
+const JOB_TIME_MAX: Duration = Duration::from_secs(7 * 86_400);
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(2);
 
 pub async fn measure(
+    servers: &Servers,
+    api: Api,
+    load: Load,
+    options: &Options,
+    profile: Option<&Path>,
+) -> Result<Turn> {
+    servers.set_cold(load.is_cold)?;
+    let calls = measure_calls(servers, api, load, options, profile);
+    let Some((call, clients)) = load.job else { return calls.await };
+
+    let primary = servers.primary().await?.node;
+    let mut workers =
+        worker::connect(&servers.target(api), primary, Load::new(call, clients), servers.dataset, 1).await?;
+    let schedule = Arc::new(Schedule::start(JOB_TIME_MAX, 0));
+    let (job, turn) = tokio::join!(repeat_calls(&mut workers, &schedule), calls.inspect(|_| schedule.stop()));
+    let keys = job.rate() * worker::batch_keys(servers.dataset) as f64;
+    println!("- the batch job of the next line: {keys:.0} keys a second; failed {}", job.failed);
+    ensure!(job.calls > 0, "no call of the batch job succeeds");
+
+    servers.wait_until_quiet(QUIET_WAIT_MAX).await?;
+    turn
+}
+
+async fn measure_calls(
     servers: &Servers,
     api: Api,
     load: Load,
@@ -57,7 +84,7 @@ pub async fn measure(
 
         // Deferred work, such as applying on a standby, counts for this turn, and must not disturb the next one.
         let is_last = seconds_left == 0 || calls_left == 0;
-        if is_last {
+        if is_last && load.job.is_none() {
             servers.wait_until_quiet(QUIET_WAIT_MAX).await?;
         }
         let cpu: Vec<Duration> = node_meters.iter_mut().map(CpuMeter::lap).collect();

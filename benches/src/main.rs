@@ -11,10 +11,11 @@
 //! | [`options`], [`connection`] | the command line; the same operations on every API |
 //! | [`rows`] | what is measured |
 //! | [`systems`], [`dataset`], [`floor`] | what is compared; its keys and values; a server that only replicates and flushes |
-//! | [`sample`], [`usage`] | rates and percentiles; CPU time and memory of processes |
+//! | [`sample`], [`usage`], [`cold_disk`] | rates and percentiles; CPU time and memory of processes; a simulated cloud disk |
 //!
 //! [`console`] and `benches/wal.rs`, a microbenchmark of the WAL, are independent of the runner.
 
+mod cold_disk;
 mod connection;
 mod console;
 mod dataset;

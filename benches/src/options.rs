@@ -11,6 +11,7 @@ use crate::systems::{SYSTEMS, System};
 
 const ALL: &str = "all";
 const TASKS: &str = "tasks";
+const BATCH_JOBS: &str = "batch-jobs";
 const DEFAULT_ROWS: &str =
     "scans,reads,read-latency,reads-p99,latency,commits-p99,commits,queue,large-commits,ycsb-c,ycsb-b,ycsb-e";
 
@@ -45,7 +46,7 @@ pub struct Options {
     /// The calls a second of a load, whose figure is then the 99th percentile; 0 means no limit [default: depends on the row]
     #[arg(long, value_name = "N")]
     rate: Option<u32>,
-    /// The connections that plain gRPC calls share; PostgreSQL needs one for each client
+    /// The connections that plain gRPC calls share
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = value_parser!(u16).range(1..))]
     pub connections: u16,
     /// The number of keys [default: depends on the row]
@@ -85,9 +86,11 @@ pub struct Options {
 
 fn row_names() -> PossibleValuesParser {
     let rows = ROWS.iter().map(|row| PossibleValue::new(row.name).help(row.what));
-    PossibleValuesParser::new(
-        rows.chain([PossibleValue::new(TASKS).help("the rows from load to reseed"), PossibleValue::new(ALL)]),
-    )
+    PossibleValuesParser::new(rows.chain([
+        PossibleValue::new(TASKS).help("the rows from load to reseed"),
+        PossibleValue::new(BATCH_JOBS).help("the rows from overwrites to standby-reads"),
+        PossibleValue::new(ALL),
+    ]))
 }
 
 fn setting_flag(setting: &str) -> Result<String, &'static str> {
@@ -98,8 +101,12 @@ fn setting_flag(setting: &str) -> Result<String, &'static str> {
 impl Options {
     pub fn rows(&self) -> Vec<Row> {
         let has = |name: &str| self.rows.iter().any(|given| given == name);
-        let selected =
-            ROWS.iter().filter(|row| has(row.name) || has(ALL) || (has(TASKS) && matches!(row.work, Work::Task(_))));
+        let selected = ROWS.iter().filter(|row| {
+            has(row.name)
+                || has(ALL)
+                || (has(BATCH_JOBS) && row.dataset.has_cold_disk)
+                || (has(TASKS) && matches!(row.work, Work::Task(_)))
+        });
         selected.map(|row| self.with_overrides(*row)).collect()
     }
 
@@ -140,6 +147,7 @@ mod tests {
         assert_eq!(systems("compare --rows seed,pipeline-reads"), ["understudy"]);
         assert_eq!(systems("compare --rows kill"), ["understudy", "etcd-port", "etcd"]);
         assert_eq!(systems("compare --rows tasks"), ["understudy", "etcd-port", "postgres", "etcd"]);
+        assert_eq!(systems("compare --rows batch-jobs"), ["understudy", "stub", "etcd-port", "postgres"]);
         assert_eq!(systems("compare --baseline old"), ["understudy", "baseline"]);
         assert_eq!(systems("compare --rows all --systems etcd,tls"), ["tls", "etcd"]);
     }

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Formatter};
 use std::time::Duration;
 
-use crate::rows::{Row, Work};
+use crate::rows::{Call, Row, Work};
 use crate::sample::{Sample, Turn, median, quantiles};
 use crate::systems::System;
+use crate::worker::batch_keys;
 
 const COSTS: [&str; 11] = [
     "calls",
@@ -64,6 +65,7 @@ impl Report {
 
     fn figures(&self, row: &Row) -> Vec<String> {
         let what = match row.work {
+            Work::Load(load) if load.job.is_some() => format!("{}, of {} a second", row.what, load.rate),
             Work::Load(load) if load.rate > 0 => format!("{}, {} a second, p99 ms", row.what, load.rate),
             Work::Load(load) if is_rate(row) => format!("{}, {} in flight, a second", row.what, load.clients),
             Work::Load(_) => format!("{}, one client, median ms", row.what),
@@ -157,13 +159,25 @@ pub fn turn_text(row: &Row, turn: &[Sample]) -> String {
     parts.join("; ")
 }
 
+/// Beside a batch job, both turns may have the whole rate, so the median decides.
+pub fn is_better(row: &Row, turn: &[Sample], other: &[Sample]) -> bool {
+    let [turn, other] = [turn, other].map(Sample::total);
+    if matches!(row.work, Work::Load(load) if load.job.is_some()) {
+        return turn.median_ms < other.median_ms;
+    }
+    if is_rate(row) { turn.rate() > other.rate() } else { figure(row, &turn) < figure(row, &other) }
+}
+
 /// All other figures are times.
 fn is_rate(row: &Row) -> bool {
-    matches!(row.work, Work::Load(load) if load.clients > 1 && load.rate == 0)
+    matches!(row.work, Work::Load(load) if load.job.is_some() || (load.clients > 1 && load.rate == 0))
 }
 
 fn figure(row: &Row, turn: &Sample) -> f64 {
     match row.work {
+        Work::Load(load) if is_rate(row) && matches!(load.call, Call::Batch | Call::NewBatch) => {
+            turn.rate() * batch_keys(row.dataset) as f64
+        }
         Work::Load(_) if is_rate(row) => turn.rate(),
         Work::Load(load) if load.rate > 0 => turn.p99_ms,
         Work::Load(_) => turn.median_ms,

@@ -10,6 +10,9 @@ const UNCACHED: Dataset = Dataset { memory_mib: Some(512), ..Dataset::new(300_00
 const TINY: Dataset = Dataset::new(100, 100);
 const BULK: Dataset = Dataset::new(100_000, 1_000);
 const LARGE: Dataset = Dataset { memory_mib: Some(1_024), is_shuffled: true, ..Dataset::new(500_000, 1_000) };
+const HUGE: Dataset = Dataset { keys: 1_500_000, has_cold_disk: true, ..LARGE };
+/// A quiet application beside a batch job.
+const BESIDE_LOAD: Load = Load { rate: 100, job: Some((Call::NewBatch, 16)), ..Load::new(Call::SmallPut, 16) };
 /// In calls a second. Every system sustains it on two cores.
 const MODERATE_RATE: u32 = 1_000;
 
@@ -38,6 +41,13 @@ pub static ROWS: &[Row] = &[
     load("ycsb-c", UNCACHED, Call::YcsbGet { update_percent: 0 }, 64, "YCSB C (reads)"),
     load("ycsb-b", UNCACHED, Call::YcsbGet { update_percent: 5 }, 64, "YCSB B (95 % reads, 5 % updates)"),
     load("ycsb-e", UNCACHED, Call::YcsbScan { insert_percent: 5 }, 64, "YCSB E (95 % scans, 5 % inserts)"),
+    huge("overwrites", Load::new(Call::Put, 64), "overwrites beyond the cache"),
+    huge("cold-overwrites", Load::new(Call::Put, 64).cold(), "overwrites on a simulated cold disk"),
+    huge("cold-batches", Load::new(Call::Batch, 4).cold(), "keys that batches overwrite on a simulated cold disk"),
+    huge("beside-cold", Load { job: Some((Call::Batch, 4)), ..BESIDE_LOAD }.cold(), "small commits beside cold-batches"),
+    huge("batches", Load::new(Call::NewBatch, 16), "new keys in batches"),
+    huge("beside-batches", BESIDE_LOAD, "small commits beside batches"),
+    huge("standby-reads", Load { call: Call::StandbyGet, ..BESIDE_LOAD }, "linearizable reads at a standby beside batches"),
     event("freeze", TINY, Event::Freeze, "pause in writes after SIGSTOP of the primary"),
     event("kill", TINY, Event::Kill, "pause in writes after SIGKILL of the primary"),
     event("switchover", TINY, Event::Switchover, "pause in writes during a switchover"),
@@ -80,6 +90,21 @@ pub struct Load {
     pub rate: u32,
     /// Only the Rust client takes part, because PostgreSQL would need a process for each of so many calls.
     pub is_client_only: bool,
+    pub is_cold: bool,
+    /// The call and the clients of a batch job that runs meanwhile, on connections of its own.
+    pub job: Option<(Call, usize)>,
+    /// PostgreSQL's driver pipelines the calls on a few connections, instead of using one for each client.
+    pub pipelines_sql: bool,
+}
+
+impl Load {
+    pub const fn new(call: Call, clients: usize) -> Self {
+        Self { call, clients, rate: 0, is_client_only: false, is_cold: false, job: None, pipelines_sql: false }
+    }
+
+    const fn cold(self) -> Self {
+        Self { is_cold: true, ..self }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,12 +113,23 @@ pub enum Call {
     Scan,
     List,
     Put,
+    /// Of a few keys outside the dataset.
+    SmallPut,
+    /// Overwrites scattered keys in one commit of about a megabyte.
+    Batch,
+    /// The same with new keys.
+    NewBatch,
+    StandbyGet,
     LargePut,
     WatchedPut,
     Update,
     Job,
-    YcsbGet { update_percent: u8 },
-    YcsbScan { insert_percent: u8 },
+    YcsbGet {
+        update_percent: u8,
+    },
+    YcsbScan {
+        insert_percent: u8,
+    },
 }
 
 /// Happens once in each turn, and is timed.
@@ -122,11 +158,11 @@ pub enum Task {
 }
 
 const fn load(name: &'static str, dataset: Dataset, call: Call, clients: usize, what: &'static str) -> Row {
-    Row { name, what, dataset, work: Work::Load(Load { call, clients, rate: 0, is_client_only: false }) }
+    Row { name, what, dataset, work: Work::Load(Load::new(call, clients)) }
 }
 
 const fn pipeline(name: &'static str, dataset: Dataset, call: Call, clients: usize, what: &'static str) -> Row {
-    Row { name, what, dataset, work: Work::Load(Load { call, clients, rate: 0, is_client_only: true }) }
+    Row { name, what, dataset, work: Work::Load(Load { is_client_only: true, ..Load::new(call, clients) }) }
 }
 
 const fn event(name: &'static str, dataset: Dataset, event: Event, what: &'static str) -> Row {
@@ -134,12 +170,11 @@ const fn event(name: &'static str, dataset: Dataset, event: Event, what: &'stati
 }
 
 const fn paced(name: &'static str, dataset: Dataset, call: Call, what: &'static str) -> Row {
-    Row {
-        name,
-        what,
-        dataset,
-        work: Work::Load(Load { call, clients: 16, rate: MODERATE_RATE, is_client_only: false }),
-    }
+    Row { name, what, dataset, work: Work::Load(Load { rate: MODERATE_RATE, ..Load::new(call, 16) }) }
+}
+
+const fn huge(name: &'static str, load: Load, what: &'static str) -> Row {
+    Row { name, what, dataset: HUGE, work: Work::Load(load) }
 }
 
 const fn task(name: &'static str, task: Task, what: &'static str) -> Row {
@@ -157,12 +192,21 @@ impl Row {
         let is_peer = matches!(system.kind, ServerKind::Postgres | ServerKind::Etcd);
         match self.work {
             Work::Load(_) if self.dataset.has_read_leases => !is_peer && system.api != Api::Floor,
+            // etcd maps its file into memory, which the cold disk cannot slow down.
+            Work::Load(_)
+                if self.dataset.has_cold_disk
+                    && matches!(system.kind, ServerKind::Etcd | ServerKind::Floor | ServerKind::UnderstudyWithTls) =>
+            {
+                false
+            }
             Work::Load(load) if load.is_client_only => system.api == Api::RustClient,
             Work::Load(load) => match load.call {
-                Call::Get | Call::Scan | Call::Put | Call::LargePut => true,
+                Call::Get | Call::Scan | Call::Put | Call::SmallPut | Call::LargePut | Call::Batch | Call::NewBatch => {
+                    true
+                }
                 Call::List | Call::Job | Call::YcsbGet { .. } | Call::YcsbScan { .. } => system.api != Api::Floor,
                 Call::WatchedPut => matches!(system.api, Api::RustClient | Api::Stub | Api::Etcd),
-                Call::Update => system.api == Api::Etcd,
+                Call::Update | Call::StandbyGet => system.api == Api::Etcd,
             },
             Work::Event(Event::Freeze | Event::Kill | Event::Switchover) => has_rust_client || system.api == Api::Etcd,
             Work::Event(Event::Seed | Event::Subscribe | Event::CatchUp) => has_rust_client,

@@ -14,11 +14,11 @@ use cluster_tests::process::run;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::options::Options;
-use crate::report::{Report, turn_text};
-use crate::rows::{Row, Task, Work};
+use crate::report::{Report, is_better, turn_text};
+use crate::rows::{Load, Row, Task, Work};
 use crate::sample::Turn;
 use crate::servers::{self, Servers};
-use crate::systems::{ServerKind, System};
+use crate::systems::{Api, ServerKind, System};
 use crate::{events, load, tasks};
 
 /// Stops the servers and prints the finished turns also after an error or a signal.
@@ -68,7 +68,8 @@ fn print_setup(rows: &[Row], options: &Options) -> Result<()> {
 
 /// The rows have the same dataset, which each cluster loads once.
 async fn measure_group(rows: &[Row], options: &Options, report: &mut Report) {
-    let mut clusters = Clusters { options, running: BTreeMap::new(), unusable: BTreeSet::new() };
+    let mut clusters =
+        Clusters { options, running: BTreeMap::new(), unusable: BTreeSet::new(), pipelines_sql: BTreeMap::new() };
     for row in rows {
         let mut systems = options.systems(&[*row]);
         for system in &systems {
@@ -109,6 +110,8 @@ struct Clusters<'a> {
     running: BTreeMap<ServerKind, Servers>,
     /// These have failed to start or to load the dataset, and would fail again.
     unusable: BTreeSet<ServerKind>,
+    /// For each row, the better way of PostgreSQL's driver. Its first turn tries both.
+    pipelines_sql: BTreeMap<&'static str, bool>,
 }
 
 impl Clusters<'_> {
@@ -138,6 +141,23 @@ impl Clusters<'_> {
         let servers = self.running.get_mut(&system.kind).context("its cluster does not run")?;
         let profile = options.perf.as_ref().map(|dir| dir.join(format!("{label}.data")));
         match row.work {
+            Work::Load(work) if system.api == Api::Postgres && work.clients > 1 => {
+                let servers = &*servers;
+                let measure = |pipelines_sql| {
+                    load::measure(servers, system.api, Load { pipelines_sql, ..work }, options, profile.as_deref())
+                };
+                if let Some(chosen) = self.pipelines_sql.get(row.name) {
+                    return measure(*chosen).await;
+                }
+
+                let plain = measure(false).await?;
+                println!("- {label} with a connection for each client: {}", turn_text(row, &plain));
+                let pipelined = measure(true).await?;
+                println!("- {label} with pipelines: {}", turn_text(row, &pipelined));
+                let chosen = is_better(row, &pipelined, &plain);
+                self.pipelines_sql.insert(row.name, chosen);
+                Ok(if chosen { pipelined } else { plain })
+            }
             Work::Load(work) => load::measure(servers, system.api, work, options, profile.as_deref()).await,
             Work::Event(event) => events::measure(servers, system, event, options).await,
             Work::Task(task) => tasks::measure(servers, system, task, options).await,

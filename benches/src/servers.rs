@@ -22,6 +22,7 @@ use understudy_types::data_dir::STORE;
 use understudy_workload::{keys_per_commit, value};
 
 use self::postgres::Postgres;
+use crate::cold_disk::ColdDisk;
 use crate::connection::{Connection, Target};
 use crate::dataset::Dataset;
 use crate::options::Options;
@@ -48,6 +49,7 @@ pub struct Servers {
     dialer: Dialer,
     security: Security,
     fill: Fill,
+    disk: Option<ColdDisk>,
     dir: TempDir,
 }
 
@@ -103,13 +105,15 @@ impl Servers {
     pub async fn start(kind: ServerKind, dataset: Dataset, options: &Options) -> Result<Self> {
         let binary = binary(kind, options)?;
         let dir = TempDir::with_prefix_in("understudy-bench-", &options.dir).context("cannot write to --dir")?;
+        let disk = dataset.has_cold_disk.then(|| ColdDisk::build(dir.path())).transpose()?;
+        let variables = disk.as_ref().map(ColdDisk::variables).unwrap_or_default();
         let mut dialer = Dialer::default();
         let mut security = Security::new();
 
         let nodes = match kind {
             ServerKind::Understudy | ServerKind::Baseline => {
                 let settings = understudy_settings(binary, dir.path(), dataset, options)?;
-                Nodes::Understudy(Box::new(Cluster::start(&settings).await?))
+                Nodes::Understudy(Box::new(start_understudy(&settings, &variables).await?))
             }
             ServerKind::UnderstudyWithTls => {
                 let settings = understudy_settings(binary, dir.path(), dataset, options)?;
@@ -119,10 +123,12 @@ impl Servers {
                 Nodes::Understudy(Box::new(cluster))
             }
             ServerKind::Etcd => Nodes::Etcd(RealEtcd::start_binary(&binary, dir.path(), NODES, &etcd::FLAGS).await?),
-            ServerKind::Postgres => Nodes::Postgres(Postgres::start(&binary, dir.path(), dataset.memory_mib)?),
+            ServerKind::Postgres => {
+                Nodes::Postgres(Postgres::start(&binary, dir.path(), dataset.memory_mib, variables)?)
+            }
             ServerKind::Floor => start_floor(&binary, dir.path()).await?,
         };
-        Ok(Self { dataset, kind, nodes, dialer, security, fill: Fill::Empty, dir })
+        Ok(Self { dataset, kind, nodes, dialer, security, fill: Fill::Empty, disk, dir })
     }
 
     pub async fn stop(self) -> Result<()> {
@@ -142,6 +148,10 @@ impl Servers {
     pub fn postgres(&self) -> Result<&Postgres> {
         let Nodes::Postgres(postgres) = &self.nodes else { bail!("this system is not PostgreSQL") };
         Ok(postgres)
+    }
+
+    pub fn set_cold(&self, is_cold: bool) -> Result<()> {
+        self.disk.as_ref().map_or(Ok(()), |disk| disk.set_cold(is_cold))
     }
 
     pub fn dir(&self) -> &Path {
@@ -307,6 +317,23 @@ fn understudy_settings(binary: PathBuf, dir: &Path, dataset: Dataset, options: &
     settings.arguments.extend(dataset.memory_mib.map(|mib| format!("--memory={mib}MiB")));
     settings.arguments.extend(dataset.has_read_leases.then(|| "--linearizable-reads=lease".to_owned()));
     settings.adaptive_timeout().etcd()
+}
+
+async fn start_understudy(settings: &cluster::Options, variables: &[(&str, PathBuf)]) -> Result<Cluster> {
+    if variables.is_empty() {
+        return Cluster::start(settings).await;
+    }
+
+    let mut cluster = Cluster::prepare(settings)?;
+    for name in &settings.names[..NODES] {
+        let launch = cluster.launch_mut(name);
+        let server = std::mem::replace(&mut launch.binary, "env".into()).display().to_string();
+        let assignments = variables.iter().map(|(name, value)| format!("{name}={}", value.display()));
+        launch.arguments.splice(0..0, assignments.chain([server]));
+    }
+    cluster.start_all()?;
+    cluster.wait_settled().await?;
+    Ok(cluster)
 }
 
 async fn start_floor(binary: &Path, dir: &Path) -> Result<Nodes> {

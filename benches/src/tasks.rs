@@ -29,7 +29,7 @@ use crate::systems::{Api, System};
 use crate::usage;
 use crate::worker::{self, PAGE_KEYS};
 
-const COMMITS_BESIDE: Load = Load { call: Call::Put, clients: 16, rate: 200, is_client_only: false };
+const COMMITS_BESIDE: Load = Load { rate: 200, ..Load::new(Call::Put, 16) };
 const TASK_TIME_MAX: Duration = Duration::from_secs(6 * 3_600);
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(20);
 const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(180);

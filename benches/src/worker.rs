@@ -1,11 +1,12 @@
 //! One client of a load, and what each kind of [`Call`] does.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use futures::TryStreamExt;
-use understudy_workload::{SCAN_KEYS, key_in, value};
+use understudy_workload::{SCAN_KEYS, key_in, keys_per_commit, value};
 
 use crate::connection::{Connection, Target, Watch};
 use crate::dataset::{Dataset, key};
@@ -17,6 +18,8 @@ const YCSB_SCAN_KEYS_MAX: u64 = 100;
 pub const PAGE_KEYS: u64 = 500;
 const LARGE_VALUE_BYTES: usize = 100_000;
 const LARGE_KEYS: u64 = 1_000;
+const SMALL_VALUE_BYTES: usize = 100;
+const SMALL_KEYS: u64 = 1_000;
 
 pub struct Worker {
     call: Call,
@@ -42,9 +45,14 @@ pub async fn connect(
     if target.api == Api::RustClient {
         connections.push(Connection::RustClient(target.rust_client().await?));
     } else {
-        let count = if target.api == Api::Postgres { load.clients } else { grpc_connections.min(load.clients) };
-        for _ in 0..count {
-            connections.push(target.connect(primary).await?);
+        let count = match (target.api, load.pipelines_sql) {
+            (Api::Postgres, true) => std::thread::available_parallelism()?.get(),
+            (Api::Postgres, false) => load.clients,
+            _ => grpc_connections,
+        };
+        let node = (primary + usize::from(load.call == Call::StandbyGet)) % target.addresses.len();
+        for _ in 0..count.min(load.clients) {
+            connections.push(target.connect(node).await?);
         }
     }
 
@@ -70,7 +78,7 @@ impl Worker {
         let new_value = || value(dataset.value_bytes);
 
         match self.call {
-            Call::Get => connection.get(dataset.random_key()).await?,
+            Call::Get | Call::StandbyGet => connection.get(dataset.random_key()).await?,
             Call::Scan => scan(connection, fastrand::u64(..=dataset.keys - SCAN_KEYS), SCAN_KEYS).await?,
             Call::List => {
                 for first in (0..dataset.keys).step_by(PAGE_KEYS as usize) {
@@ -78,6 +86,11 @@ impl Worker {
                 }
             }
             Call::Put => connection.put(dataset.random_key(), new_value()).await?,
+            Call::SmallPut => {
+                connection.put(key_in("small", fastrand::u64(..SMALL_KEYS)), value(SMALL_VALUE_BYTES)).await?
+            }
+            Call::Batch => connection.put_all(batch(dataset, || dataset.random_key())).await?,
+            Call::NewBatch => connection.put_all(batch(dataset, || key_in("new", fastrand::u64(..)))).await?,
             Call::LargePut => {
                 connection.put(key_in("large", fastrand::u64(..LARGE_KEYS)), value(LARGE_VALUE_BYTES)).await?
             }
@@ -111,6 +124,19 @@ impl Worker {
         }
         Ok(())
     }
+}
+
+pub fn batch_keys(dataset: Dataset) -> usize {
+    keys_per_commit(dataset.value_bytes).min(dataset.keys as usize)
+}
+
+/// The keys are sorted, because concurrent batches would deadlock in PostgreSQL otherwise.
+fn batch(dataset: Dataset, draw_key: impl Fn() -> Bytes) -> Vec<(Bytes, Bytes)> {
+    let mut keys = BTreeSet::new();
+    while keys.len() < batch_keys(dataset) {
+        keys.insert(draw_key());
+    }
+    keys.into_iter().map(|key| (key, value(dataset.value_bytes))).collect()
 }
 
 /// The range ends after its last wanted key, because etcd's API counts all keys of a range, whatever the limit.

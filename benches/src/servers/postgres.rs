@@ -40,12 +40,19 @@ pub struct Postgres {
     dir: PathBuf,
     password: String,
     primary_port: u16,
+    /// The environment of the servers.
+    variables: Vec<(&'static str, PathBuf)>,
     /// The names of the data directories in `dir`.
     started: Vec<&'static str>,
 }
 
 impl Postgres {
-    pub fn start(binary: &Path, dir: &Path, memory_mib: Option<u64>) -> Result<Self> {
+    pub fn start(
+        binary: &Path,
+        dir: &Path,
+        memory_mib: Option<u64>,
+        variables: Vec<(&'static str, PathBuf)>,
+    ) -> Result<Self> {
         let random =
             getrandom::u64().map_err(|error| anyhow!("the operating system gives no random bytes: {error}"))?;
         let mut postgres = Self {
@@ -53,6 +60,7 @@ impl Postgres {
             dir: dir.to_owned(),
             password: format!("{random:016x}"),
             primary_port: ports::free(1)?[0],
+            variables,
             started: Vec::new(),
         };
 
@@ -115,6 +123,7 @@ impl Postgres {
         self.started.push(name);
         let log = self.dir.join(name).with_extension("log");
         let mut pg_ctl = self.command("pg_ctl");
+        pg_ctl.envs(self.variables.clone());
         pg_ctl.args(["start", "--pgdata", name, &format!("--options=-p {port}"), "--log"]).arg(&log);
         run(&mut pg_ctl).map(drop).with_context(|| tail(&log, 5))
     }
