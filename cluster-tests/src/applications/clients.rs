@@ -1,5 +1,6 @@
 //! Starts and ends the clients, and repeats their requests until they are answered.
 
+mod batch_job;
 mod consumer;
 mod expiry;
 mod transactions;
@@ -67,6 +68,10 @@ impl Clients {
             watchers.spawn(client().watch_until(last.subscribe(), return_previous));
         }
         watchers.spawn(client().consume_until(last.subscribe()));
+        // Work takes no simulated time, so nothing would wait for a batch job there.
+        if !is_simulated {
+            writers.spawn(client().load_forever());
+        }
         Clients { writers, watchers, last, closer: client(), is_simulated }
     }
 
