@@ -11,4 +11,5 @@ mod python;
 mod reads;
 pub mod slot_consumer;
 mod slots;
+mod turns;
 mod watch_errors;
