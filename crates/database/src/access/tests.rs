@@ -130,6 +130,8 @@ async fn a_write_that_has_waited_for_a_lock_needs_its_grant_again() {
     let mut in_txn = Box::pin(database.write_one(here(&app), WriteRequest::new(Action::Txn(txn().into())), deadline()));
     assert!(single.as_mut().now_or_never().is_none());
     assert!(in_txn.as_mut().now_or_never().is_none());
+    // After this write, the three have met the lock. The end of the transaction would pass them in the queue.
+    database.write_one(here(&Caller::Server), put("other"), deadline()).await.unwrap();
 
     node.set_access(Access { roles: Default::default(), ..Access::clone(&database.view().cluster.access) });
     database.write_own(Action::Finish { id: id(), commit: false }, None, deadline()).await.unwrap();

@@ -167,15 +167,15 @@ impl CommitQueue {
         self.state.lock().schedule.contains(flow, number)
     }
 
-    /// Refuses those of the writes that are still queued. Returns the error if the first one was among them.
+    /// Refuses the writes, and returns the error. Does nothing if the first one has left the queue.
     pub(crate) fn withdraw(&self, flow: Flow, numbers: &Range<u64>) -> Option<CommitError> {
         let mut state = self.state.lock();
-        let refusal = self.refusal(&state);
-        let has_first = state.schedule.contains(flow, numbers.start);
+        // If the first write has left, its reason does not concern the others.
+        let refusal = state.schedule.contains(flow, numbers.start).then(|| self.refusal(&state))?;
         for turn in state.schedule.remove(flow, numbers) {
             turn.item.reply.refuse(refusal.clone());
         }
-        has_first.then_some(refusal)
+        Some(refusal)
     }
 
     /// While it is paused, the queue accepts commits, but none can be taken.
