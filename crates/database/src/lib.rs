@@ -83,8 +83,6 @@ pub struct Database {
     counts: ranges::Counts,
     range_bytes_max: usize,
     etcd_refusals: Arc<refusals::EtcdRefusals>,
-    /// Writes line up here while the queue of the sequencer is full.
-    queue_turn: tokio::sync::Mutex<()>,
 }
 
 /// The answer to a read of one key.
@@ -129,7 +127,6 @@ impl Database {
             counts,
             range_bytes_max,
             etcd_refusals: Arc::default(),
-            queue_turn: tokio::sync::Mutex::default(),
         }
     }
 

@@ -171,6 +171,8 @@ async fn a_write_that_has_waited_for_a_lock_needs_its_grant_again() {
     let mut in_txn = Box::pin(database.write_one(here(&app), WriteRequest::new(Action::Txn(txn().into())), deadline()));
     assert!(single.as_mut().now_or_never().is_none());
     assert!(in_txn.as_mut().now_or_never().is_none());
+    // After this write, the three have met the lock. The end of the transaction would pass them in the queue.
+    database.write_one(here(&Caller::Server), put("other"), deadline()).await.unwrap();
 
     node.set_access(Access { roles: Default::default(), ..Access::clone(&database.view().cluster.access) });
     database.write_own(Action::Finish { id: id(), commit: false }, None, deadline()).await.unwrap();
@@ -180,6 +182,22 @@ async fn a_write_that_has_waited_for_a_lock_needs_its_grant_again() {
     assert_eq!(reason(in_txn.await), denied);
     assert_eq!(reason(database.finish_write(&app, &mut begun[0], deadline()).await), denied);
     safe.abort();
+}
+
+/// INV-RIGHTS
+#[tokio::test]
+async fn a_write_leaves_the_queue_when_its_grant_is_revoked() {
+    let node = Node::primary();
+    let database = database(&node, RateLimits::default());
+    let _pause = node.engine.pause_commits();
+    let app = app();
+    let mut begun = database.begin_writes(&app, &[put("a"), put("a")], Grouping::Batch).unwrap();
+
+    node.set_access(Access { roles: Default::default(), ..Access::clone(&database.view().cluster.access) });
+    for result in database.finish_writes(&app, &mut begun, deadline()).await {
+        assert_eq!(reason(result), Some(Reason::PermissionDenied));
+    }
+    assert_eq!(node.engine.queue_summary(), None);
 }
 
 #[tokio::test]

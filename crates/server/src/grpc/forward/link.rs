@@ -63,7 +63,8 @@ impl Link {
 
         let current = trace.is_none().then(current_parent).flatten();
         let mut request = Request::from_parts(trace_metadata(trace.or(current.as_deref())), Extensions::new(), message);
-        peer::credentials_to_wire(self.forwarder, credentials).insert_into(request.metadata_mut());
+        let client = peer::credentials_to_wire(self.forwarder, credentials);
+        internal::Forwarded { port: hop.flow.port(), ..client }.insert_into(request.metadata_mut());
         request.set_timeout(hop.deadline.saturating_duration_since(Instant::now()));
         Ok(request)
     }
