@@ -157,6 +157,7 @@ pub struct Frozen {
 
 impl Drop for Frozen {
     fn drop(&mut self) {
+        pace::reach_full_load();
         if let Err(error) = text(&self.mount_point).and_then(thaw) {
             eprintln!("{error:#}");
         }

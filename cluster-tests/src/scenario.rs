@@ -59,6 +59,12 @@ impl Scenario {
         Self::with_cluster(Cluster::start(options).await?).await
     }
 
+    /// Like [`Scenario::start_with`], for a test that needs the clients' writes while it waits for something else.
+    pub async fn start_with_full_load(options: &Options) -> Result<Scenario> {
+        let load = Load { is_always_full: true, ..Load::default() };
+        Self::with_load(Cluster::start(options).await?, load, SOME).await
+    }
+
     /// Starts the clients on an existing cluster.
     pub async fn with_cluster(cluster: Cluster) -> Result<Scenario> {
         Self::with_load(cluster, Load::default(), SOME).await

@@ -217,7 +217,7 @@ mod long {
         network.start_relays()?;
         let mut options = Options::default().network(&network);
         options.arguments.extend(["--primary-timeout", "1500ms"].map(str::to_owned));
-        let scenario = Scenario::start_with(&options).await?;
+        let scenario = Scenario::start_with_full_load(&options).await?;
         let mut primary = scenario.cluster.wait_settled().await?;
         let operator = client(&scenario.cluster).await?;
         let writer = client(&scenario.cluster).await?;

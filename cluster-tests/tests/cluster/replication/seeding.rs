@@ -127,7 +127,7 @@ async fn rejoined(cluster: &Cluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_whose_wal_is_gone_comes_back_by_itself_under_load() -> Result<()> {
-    let mut scenario = Scenario::start_with(&options()).await?;
+    let mut scenario = Scenario::start_with_full_load(&options()).await?;
     scenario.wal_may_be_removed = true;
     make_n3_need_a_seed(&mut scenario.cluster, "load", 60).await?;
     scenario.cluster.start_node(SEEDED)?;
@@ -147,7 +147,7 @@ async fn a_standby_whose_wal_is_gone_comes_back_by_itself_under_load() -> Result
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_is_away_until_checkpoints_have_removed_its_wal() -> Result<()> {
     // The servers remove the WAL themselves.
-    let mut scenario = Scenario::start_with(&options_with_little_wal()).await?;
+    let mut scenario = Scenario::start_with_full_load(&options_with_little_wal()).await?;
     scenario.wal_may_be_removed = true;
     stop_n3_until_its_wal_is_removed(&mut scenario.cluster).await?;
     scenario.cluster.start_node(SEEDED)?;

@@ -81,7 +81,7 @@ async fn check_reads_only(scenario: &Scenario, primary: &str) -> Result<()> {
 #[ignore = "needs root"]
 async fn writes_resume_when_equally_full_disks_have_space_again() -> Result<()> {
     let (disks, options) = Disks::mount(Options::default())?;
-    let mut scenario = Scenario::start_with(&options).await?;
+    let mut scenario = Scenario::start_with_full_load(&options).await?;
     scenario.wal_may_be_removed = true;
     // The clients fill the rest.
     disks.fill_all(RESERVE_BYTES - HELD_BYTES + 4 * MIB)?;
@@ -223,7 +223,7 @@ async fn a_primary_with_a_full_disk_is_replaced_by_a_node_with_space() -> Result
 #[ignore = "needs root"]
 async fn a_standby_with_a_full_disk_stops_receiving_and_rejoins() -> Result<()> {
     let (disks, options) = Disks::mount(Options::default())?;
-    let mut scenario = Scenario::start_with(&options).await?;
+    let mut scenario = Scenario::start_with_full_load(&options).await?;
     scenario.wal_may_be_removed = true;
     let primary = scenario.cluster.wait_settled().await?;
     let standby = scenario.cluster.names().into_iter().find(|name| *name != primary).context("a standby")?;
