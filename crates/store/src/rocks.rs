@@ -59,7 +59,7 @@ use self::cache::blocks::BlockCache;
 use self::cache::iterators::{IteratorPool, ReadMode};
 use self::cache::key_filter;
 use self::cache::newest::NewestVersions;
-use self::compaction::pacing::Pacer;
+use self::compaction::pacing::{Pace, Pacer};
 use self::compaction::sizes::Sizes;
 use self::deletions::StoredDeletions;
 use self::encoding::{
@@ -96,7 +96,7 @@ pub struct RocksStore {
     applied: Mutex<Position>,
     pacer: Mutex<Pacer>,
     /// A copy for async code, because the pacer may wait for a lock of RocksDB.
-    pace: Mutex<Option<u64>>,
+    pace: Mutex<Option<Pace>>,
     deletions: Mutex<StoredDeletions>,
     recent_writes: Mutex<RecentWrites>,
     /// Has a lock of its own, so that async code can read it while a write waits.
@@ -413,7 +413,7 @@ impl Store for RocksStore {
     }
 
     fn pace(&self) -> Option<u64> {
-        *self.pace.lock()
+        self.pace.lock().and_then(|pace| pace.rate_at(Instant::now()))
     }
 
     fn pause(&self) -> Duration {

@@ -64,6 +64,8 @@ pub(super) const PACING_BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 pub(super) const PACING_PAUSE_MAX: Duration = Duration::from_secs(4);
 /// The applier may be this far ahead of its rate, so a large commit that the primary has paced causes no pause.
 pub(super) const PACING_LEAD_MAX: Duration = Duration::from_secs(2);
+/// How long a pace applies without a new check. Paced writes cause one much sooner, even after the longest pause.
+pub(super) const PACING_VALIDITY: Duration = Duration::from_secs(10);
 pub(super) const PACING_PAUSED_PER_WARNING: Duration = Duration::from_secs(10);
 /// A bulk load is paced for as long as it runs.
 pub(super) const PACING_WARNING_INTERVAL: Duration = Duration::from_secs(600);

@@ -17,14 +17,28 @@ use rocksdb::properties::num_files_at_level;
 use crate::rocks::options::{DATA, REQUESTS};
 use crate::rocks::tuning::{
     L0_PACING_TRIGGER, PACING_BYTES_PER_CHECK, PACING_BYTES_PER_SECOND_FIRST, PACING_BYTES_PER_SECOND_MIN,
-    PACING_LEAD_MAX, PACING_PAUSE_MAX, PACING_PAUSED_PER_WARNING, PACING_WARNING_INTERVAL, SORTED_RUNS_PER_L0_FILE,
+    PACING_LEAD_MAX, PACING_PAUSE_MAX, PACING_PAUSED_PER_WARNING, PACING_VALIDITY, PACING_WARNING_INTERVAL,
+    SORTED_RUNS_PER_L0_FILE,
 };
+
+/// Only writes cause a check, so its result expires. Otherwise an outdated pace could hold back the very writes that would end it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Pace {
+    rate: u64,
+    checked_at: Instant,
+}
+
+impl Pace {
+    pub(crate) fn rate_at(self, now: Instant) -> Option<u64> {
+        (now < self.checked_at + PACING_VALIDITY).then_some(self.rate)
+    }
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Pacer {
     /// What was written since the last check.
     bytes: u64,
-    pace: Option<u64>,
+    pace: Option<Pace>,
     /// When the writes so far would end at the allowed rate, but not before the last check.
     due_at: Option<Instant>,
     /// The pauses since the last warning.
@@ -43,14 +57,13 @@ impl Pacer {
         self.paused_in_all
     }
 
-    /// Returns the pace.
-    pub(crate) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<Option<u64>, rocksdb::Error> {
+    pub(crate) fn count_write(&mut self, db: &DB, bytes: usize, now: Instant) -> Result<Option<Pace>, rocksdb::Error> {
         self.bytes += bytes as u64;
         if self.bytes < PACING_BYTES_PER_CHECK {
             return Ok(self.pace);
         }
         let l0_files = l0_files(db)?;
-        self.pace = pace_for(l0_files);
+        self.pace = pace_for(l0_files).map(|rate| Pace { rate, checked_at: now });
         let time = time_for(l0_files, std::mem::take(&mut self.bytes));
         self.charge(time, now);
         if let Some(paused) = self.take_warning(now) {
@@ -180,6 +193,12 @@ mod tests {
             store.flush().unwrap();
         }
         let mut now = Instant::now();
+
+        let mut idle = Pacer::default();
+        let rates = [(1 << 20, now), (1, now + PACING_PAUSE_MAX), (1, now + PACING_VALIDITY)]
+            .map(|(bytes, at)| idle.count_write(&store.db, bytes, at).unwrap().unwrap().rate_at(at));
+        assert_eq!(rates, [Some(4 << 20), Some(4 << 20), None], "a pace expires unless a check renews it");
+
         let mut pause_after = |bytes| {
             pace.count_write(&store.db, bytes, now).unwrap();
             let pause = pace.pause(now);
