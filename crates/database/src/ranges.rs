@@ -195,6 +195,11 @@ impl RangeRead<'_> {
                     reads.run(OPERATION, position, move || engine.get(&key, at)).await?
                 }
             };
+            // This may be the last page of a long range, and must equal that of a second pass.
+            let found = found.map(|item| match scan.values {
+                Values::Read => item,
+                Values::Omit => Item { value: Bytes::new(), ..item },
+            });
             ItemPage { entries: Vec::from_iter(found), next: None }
         } else {
             self.read_page(scan, Engine::scan_cached, Engine::scan).await?
@@ -304,9 +309,29 @@ mod tests {
     use understudy_types::TimelineId;
 
     use super::*;
+    use crate::reads::tests::Node;
 
     fn keys(start: &'static str, end: &'static str) -> KeyRange {
         KeyRange { start: start.into(), end: (!end.is_empty()).then(|| end.into()) }
+    }
+
+    #[tokio::test]
+    async fn a_last_page_of_one_key_omits_its_value_too() {
+        let node = Node::primary();
+        node.put("a", "v").await;
+        node.put("b", "v").await;
+        let position = node.make_safe().await;
+        let database = node.database();
+
+        for order in [Order::Ascending, Order::Descending] {
+            let mut read =
+                database.read_range(&Caller::Server, position, keys("a", "b\0"), (order, Values::Omit)).unwrap();
+            let mut value_bytes = Vec::new();
+            while let Some(page) = read.next_page(1).await.unwrap() {
+                value_bytes.extend(page.iter().map(|item| item.value.len()));
+            }
+            assert_eq!(value_bytes, [0, 0], "{order:?}");
+        }
     }
 
     #[test]
