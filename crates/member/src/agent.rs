@@ -357,7 +357,7 @@ impl Agent {
         let now_ms = self.table.now_ms();
         if let Some(relay) = standby.relay {
             // A stream that delivers nothing counts as none.
-            let starves = self.health.starves(self.node.me.node_id);
+            let starves = self.health.starves_behind(self.node.me.node_id, relay);
             let stream = if starves { StreamState::Startup } else { standby.stream_state() };
             self.relay.check(relay, stream, standby.is_wal_gone(), now_ms);
         }

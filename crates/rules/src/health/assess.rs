@@ -243,6 +243,13 @@ impl Assessment {
         self.starving().any(|(starving, _)| starving == node)
     }
 
+    /// Whether `node` starves through the fault of `relay`. A relay cannot pass on a record that it is still receiving.
+    pub fn starves_behind(&self, node: NodeId, relay: NodeId) -> bool {
+        let end = |node| self.of(node).map(|health| health.report.wal.end.lsn);
+        let tells_progress = self.of(relay).is_some_and(|health| health.report.wal.received_bytes.is_some());
+        self.starves(node) && (end(relay) > end(node) || self.starves(relay) || !tells_progress)
+    }
+
     /// Whether the node's own state explains that it acknowledges no commits.
     fn is_unready(&self, node: NodeId, health: &Health) -> bool {
         !health.takes_wal() || (health.report.stream_state == StreamState::Catchup && !self.starves(node))

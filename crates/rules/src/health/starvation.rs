@@ -10,7 +10,6 @@ use understudy_types::{Lsn, NodeId, TimelineId};
 
 use crate::health::assess::Health;
 use crate::health::observation::NodeReport;
-use crate::health::tenure::connect_ms;
 use crate::settings::Settings;
 
 /// What the standbys receive from one primary.
@@ -37,9 +36,10 @@ impl Starvation {
         nodes: &BTreeMap<NodeId, Health>,
         now_ms: u64,
     ) -> Self {
-        let limit_ms = match settings.wal_sender_timeout_ms {
-            0 => connect_ms(settings.primary_timeout_ms),
-            timeout_ms => timeout_ms,
+        // Zero means never. A standby is not given up before one of the two ends would give up its stream.
+        let limit_ms = match (settings.wal_sender_timeout_ms, settings.wal_receiver_timeout_ms) {
+            (0, 0) => u64::MAX,
+            (0, timeout_ms) | (timeout_ms, _) => timeout_ms,
         };
 
         let intake = |node: &NodeId, health: &Health| {

@@ -149,6 +149,28 @@ fn each_standby_starves_by_itself() {
 }
 
 #[test]
+fn a_timeout_of_never_does_not_make_a_standby_starve_sooner() {
+    let starves = |receiver_timeout_ms| {
+        let mut world = behind(Some(0));
+        world.state.settings.wal_sender_timeout_ms = 0;
+        world.state.settings.wal_receiver_timeout_ms = receiver_timeout_ms;
+        minute(|_| world.clone()).iter().position(|nodes| nodes.starves(id(2)))
+    };
+    assert_eq!([starves(20_000), starves(0)], [Some(20), None]);
+}
+
+#[test]
+fn a_relay_is_not_blamed_while_it_receives_a_large_record() {
+    fn receives(second: u64) -> World {
+        behind(Some(0)).report(3, |relay| relay.wal.received_bytes = Some(second))
+    }
+    let is_blamed = |at: fn(u64) -> World| minute(at).iter().any(|nodes| nodes.starves_behind(id(2), id(3)));
+    assert!(!is_blamed(receives));
+    assert!(is_blamed(|second| receives(second).report(3, |relay| relay.wal.end.lsn = relay.wal.end.lsn.advance(8))));
+    assert!(is_blamed(|_| behind(Some(0))), "it starves too");
+}
+
+#[test]
 fn a_node_is_cut_off_after_longer_than_a_failover_and_until_its_first_contact() {
     let unconfirmed = world().report(1, |n1| n1.confirmed = false);
     let mut itself = unconfirmed.clone();
