@@ -73,7 +73,7 @@ use crate::methods::{Answer, Method};
 /// Allows for slow connections of 1 Mbit/s.
 const ARRIVAL_BYTES_PER_SECOND: usize = 128 << 10;
 /// On a thinner or shared link, the bytes that arrive earn more time at this rate. A trickle cannot hold memory for long.
-const PROGRESS_BYTES_PER_SECOND: u64 = 16 << 10;
+pub const PROGRESS_BYTES_PER_SECOND: u64 = 16 << 10;
 
 /// The error for a message, by its size and the limit.
 pub type TooLarge = fn(usize, usize) -> Status;

@@ -11,7 +11,7 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
-use understudy_front::budget::{Reserved, SMALL_BYTES_MAX, SharedReserved};
+use understudy_front::budget::{PROGRESS_BYTES_PER_SECOND, Reserved, SMALL_BYTES_MAX, SharedReserved};
 use understudy_front::methods::Method;
 use understudy_rules::writes::Flow;
 
@@ -20,7 +20,7 @@ use super::{Resources, next_frame};
 use crate::error::{EtcdError, translate};
 use crate::methods::descriptor;
 
-/// The time within which an object must arrive once it has begun, and for which the rest of a body is discarded.
+/// The time within which an object must arrive unless its bytes earn more, and for which the rest of a body is discarded.
 const ARRIVAL_MAX: Duration = Duration::from_secs(10);
 
 /// A call with one request takes the first object, and an empty body counts as an empty object.
@@ -117,6 +117,10 @@ impl Reader {
                 let input = self.input.clone();
                 return self.resources.convert(bytes, move || json::to_message(input, text)).await.map(Some);
             }
+
+            // Time cannot be saved up, so a sender that stops has only `ARRIVAL_MAX` left.
+            let earned = Duration::from_millis(part.len() as u64 * 1_000 / PROGRESS_BYTES_PER_SECOND);
+            until = (until + earned).min(Instant::now() + ARRIVAL_MAX);
             if !timeout_at(until, self.receive()).await.map_err(late)?? {
                 return Err(json::invalid(&"it ends inside an object"));
             }
