@@ -1,16 +1,29 @@
 //! What root creates belongs to the owner of the directory that it is in, so that a command under `sudo` locks no server out.
 //!
-//! The owner is read from the open directory, and no link is followed from there. An account therefore gets only entries of its own
-//! directories. All functions block on IO, and do nothing for other users than root.
+//! Each entry is opened through its open directory, and no link is followed from there. A file with a second name stays with root.
+//! An account therefore gets only entries of its own directories, even if it renames them meanwhile. All functions block on IO, and
+//! do nothing for other users than root.
 
-use std::fs::{self, File, Metadata};
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, DirEntry, File, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, Gid, Uid, chownat, statat};
+use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, open, openat};
 use rustix::process::geteuid;
-use understudy_types::data_dir::{IDENTITY, LOST_AND_FOUND, RAFT, RESTORED, RESTORING, STORE, WAL};
+use understudy_types::data_dir::{
+    AGES, CHECKPOINTS, DAMAGED, FETCHED, IDENTITY, LOCK, LOST_AND_FOUND, PROMISES, RAFT, RESTORED, RESTORED_NEW,
+    RESTORING, STORE, WAL, WAL_NEW, WAL_PREFIX,
+};
+
+/// Any of these files shows that a directory is a data directory.
+const MARKERS: [&str; 4] = [IDENTITY, RESTORING, RESTORED, RESTORED_NEW];
+/// What else commands write there. One that was killed has left it with root.
+const WRITTEN: [&str; 11] =
+    [AGES, CHECKPOINTS, DAMAGED, FETCHED, LOCK, PROMISES, RAFT, STORE, WAL, WAL_NEW, WAL_PREFIX];
 
 /// Gives `path` to the owner of its directory.
 pub fn inherit(path: &Path) {
@@ -19,9 +32,14 @@ pub fn inherit(path: &Path) {
 
 /// Like [`inherit`]. If the directory belongs to root, the owner is that of `model`.
 pub(crate) fn inherit_or(path: &Path, model: impl FnOnce() -> Option<Metadata>) {
-    if geteuid().is_root()
-        && let Err(error) = change_owner(path, model)
-        // Some file systems have no owners, or do not trust root.
+    if geteuid().is_root() {
+        warn_of(change_owner(path, model), path);
+    }
+}
+
+fn warn_of(outcome: io::Result<()>, path: &Path) {
+    // Some file systems have no owners, or do not trust root.
+    if let Err(error) = outcome
         && !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::Unsupported)
     {
         tracing::warn!(%error, path = %path.display(), "cannot give a file to the owner of its directory");
@@ -31,64 +49,97 @@ pub(crate) fn inherit_or(path: &Path, model: impl FnOnce() -> Option<Metadata>) 
 fn change_owner(path: &Path, model: impl FnOnce() -> Option<Metadata>) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
-    let dir = File::open(dir)?;
-    let of_dir = dir.metadata()?;
+    let (dir, of_dir) = open_dir(dir)?;
     let owner = if of_dir.uid() == 0 { model() } else { Some(of_dir) };
+    owner.map_or(Ok(()), |owner| give(&dir, name, &owner).map(drop))
+}
 
-    if let Some(owner) = owner
-        && statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)?.st_uid == 0
-    {
+fn open_dir(path: &Path) -> io::Result<(File, Metadata)> {
+    let dir = File::from(open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?);
+    let found = dir.metadata()?;
+    Ok((dir, found))
+}
+
+/// Returns the open entry.
+fn give(dir: &File, name: &OsStr, owner: &Metadata) -> io::Result<File> {
+    let entry = File::from(openat(dir, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+    let found = entry.metadata()?;
+    if found.uid() == 0 && (found.is_dir() || (found.is_file() && found.nlink() == 1)) {
         let user = Uid::from_raw(owner.uid());
         let group = Gid::from_raw(owner.gid());
-        chownat(&dir, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?;
+        chownat(&entry, "", Some(user), Some(group), AtFlags::EMPTY_PATH)?;
+    }
+    Ok(entry)
+}
+
+/// Gives the entries of `dir` that are `wanted` to `owner`, with all below them. Leaves the directories of other accounts alone.
+fn give_entries(dir: &File, owner: &Metadata, wanted: &dyn Fn(&DirEntry) -> bool) -> io::Result<()> {
+    let found = dir.metadata()?;
+    if !found.is_dir() || found.uid() != owner.uid() || owner.uid() == 0 {
+        return Ok(());
+    }
+    for entry in fs::read_dir(format!("/proc/self/fd/{}", dir.as_raw_fd()))?.flatten() {
+        let name = entry.file_name();
+        if name != LOST_AND_FOUND && wanted(&entry) {
+            let given = give(dir, &name, owner).and_then(|below| give_entries(&below, owner, &|_| true));
+            warn_of(given, Path::new(&name));
+        }
     }
     Ok(())
 }
 
-/// Applies [`inherit`] to everything below `dir`.
-pub(crate) fn inherit_below(dir: &Path) {
-    if !geteuid().is_root() || dir.metadata().is_ok_and(|found| found.uid() == 0) {
-        return;
-    }
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten().filter(|it| it.file_name() != LOST_AND_FOUND) {
-        inherit(&entry.path());
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            inherit_below(&entry.path());
-        }
+/// Applies [`inherit`] to everything below `path`.
+pub(crate) fn inherit_below(path: &Path) {
+    if geteuid().is_root() && !path.is_symlink() {
+        warn_of(open_dir(path).and_then(|(dir, owner)| give_entries(&dir, &owner, &|_| true)), path);
     }
 }
 
-/// Applies [`inherit`] to the content of a data directory when it is dropped, and to the directories that were created for it.
+/// When it is dropped, applies [`inherit`] to what commands have written in a data directory, and to the directories that were
+/// created for it. Other files that root keeps there, such as keys, stay with root.
 #[must_use]
 pub struct DataDirGuard {
     dir: PathBuf,
     /// The innermost first.
     created: Vec<PathBuf>,
+    /// The names and inodes in the directory before the command.
+    before: BTreeSet<(OsString, u64)>,
 }
 
 impl DataDirGuard {
     pub fn new(dir: &Path) -> Self {
         let created = dir.ancestors().take_while(|dir| dir.file_name().is_some() && !dir.exists());
-        Self { dir: dir.to_owned(), created: created.map(Path::to_owned).collect() }
+        let before = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| (entry.file_name(), entry.ino()));
+        Self { dir: dir.to_owned(), created: created.map(Path::to_owned).collect(), before: before.collect() }
+    }
+
+    fn give_content(&self) -> io::Result<()> {
+        let (dir, owner) = open_dir(&self.dir)?;
+        // A mistyped path may name any directory. But a command that fails early leaves its lock in an empty one.
+        let is_data_dir = MARKERS.iter().any(|name| self.dir.join(name).is_file());
+        let wanted = |entry: &DirEntry| {
+            let name = entry.file_name();
+            let is_ours = MARKERS.iter().chain(&WRITTEN).any(|ours| name == *ours);
+            let is_new = !self.before.contains(&(name, entry.ino()));
+            if is_data_dir { is_ours || is_new } else { is_ours && is_new }
+        };
+        give_entries(&dir, &owner, &wanted)?;
+
+        // These may be links to other disks.
+        for link in [WAL, STORE, RAFT].map(|name| self.dir.join(name)) {
+            if is_data_dir && link.is_symlink() {
+                warn_of(open_dir(&link).and_then(|(target, _)| give_entries(&target, &owner, &|_| true)), &link);
+            }
+        }
+        Ok(())
     }
 }
 
 impl Drop for DataDirGuard {
     fn drop(&mut self) {
         self.created.iter().rev().for_each(|dir| inherit(dir));
-
-        // A mistyped path may name any directory.
-        if ![IDENTITY, RESTORING, RESTORED].iter().any(|name| self.dir.join(name).is_file()) {
-            return;
-        }
-        inherit_below(&self.dir);
-
-        // These may be links to other disks.
-        let owner = |path: &Path| path.metadata().ok().map(|found| found.uid()).filter(|user| *user != 0);
-        for link in [WAL, STORE, RAFT].map(|name| self.dir.join(name)) {
-            if link.is_symlink() && owner(&link).is_some() && owner(&link) == owner(&self.dir) {
-                inherit_below(&link);
-            }
+        if geteuid().is_root() && self.dir.is_dir() {
+            warn_of(self.give_content(), &self.dir);
         }
     }
 }
@@ -141,5 +192,31 @@ mod tests {
 
         assert_eq!([STORE, RESTORING].map(|name| owner(&data.join(name))), [server; 2]);
         assert_eq!(owner(&other), geteuid().as_raw());
+    }
+
+    #[test]
+    fn root_keeps_its_other_files_and_those_with_a_second_name() {
+        let (dir, server) = of_server();
+        let [identity, key, store] = [IDENTITY, "ca.key", STORE].map(|name| dir.path().join(name));
+        let linked = dir.path().join("linked");
+        fs::create_dir(&store).unwrap();
+        for file in [&identity, &key, &linked] {
+            fs::write(file, "").unwrap();
+        }
+        fs::hard_link(&linked, store.join("linked")).unwrap();
+        drop(DataDirGuard::new(dir.path()));
+
+        assert_eq!([owner(&identity), owner(&store)], [server; 2]);
+        assert_eq!([owner(&key), owner(&linked)], [geteuid().as_raw(); 2]);
+    }
+
+    #[test]
+    fn a_command_that_fails_early_leaves_its_lock_to_the_server() {
+        let (dir, server) = of_server();
+        let guard = DataDirGuard::new(dir.path());
+        fs::write(dir.path().join(LOCK), "").unwrap();
+        drop(guard);
+
+        assert_eq!(owner(&dir.path().join(LOCK)), server);
     }
 }

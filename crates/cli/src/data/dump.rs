@@ -14,6 +14,7 @@ use anyhow::Context;
 use chrono::{SecondsFormat, Utc};
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
+use understudy_backup::ownership::DataDirGuard;
 use understudy_backup::restore::RestoredKeys;
 use understudy_backup::salvage::Salvage;
 use understudy_client::{Client, ScanStream};
@@ -61,7 +62,7 @@ async fn write(mut scan: ScanStream) -> anyhow::Result<()> {
 /// Dumps the directory that a restore has written. Blocks on IO.
 pub fn restored(dir: &Path, range: RangeArgs) -> anyhow::Result<Exit> {
     let range = range_of(range)?;
-    let mut keys = RestoredKeys::open(dir, range.start().clone(), range.end().clone())?;
+    let mut keys = open_for_owner(dir, || RestoredKeys::open(dir, range.start().clone(), range.end().clone()))?;
 
     let mut output = Output::begin(Some(keys.system_id), keys.position)?;
     while let Some(items) = keys.next_page().context("the dump is incomplete")? {
@@ -78,7 +79,7 @@ pub fn restored(dir: &Path, range: RangeArgs) -> anyhow::Result<Exit> {
 /// Dumps what can be read in the directory of a member. After a loss it fails, but the dump can be loaded. Blocks on IO.
 pub fn salvage(dir: &Path, range: RangeArgs) -> anyhow::Result<Exit> {
     let range = range_of(range)?;
-    let mut keys = Salvage::open(dir, range.start().clone(), range.end().clone())?;
+    let mut keys = open_for_owner(dir, || Salvage::open(dir, range.start().clone(), range.end().clone()))?;
     if let Some(fault) = &keys.rebuilt {
         print_note(format!("all keys are read from the WAL, which is complete: {}", one_line(fault)));
     }
@@ -102,6 +103,12 @@ pub fn salvage(dir: &Path, range: RangeArgs) -> anyhow::Result<Exit> {
         "the dump can be loaded, but lacks what the warnings name; for the rest, use another member or restore a backup"
     );
     Ok(Exit::Done)
+}
+
+/// Gives what `open` creates to the owner of `dir` at once, because `head` or Ctrl-C ends a dump without any cleanup.
+fn open_for_owner<T>(dir: &Path, open: impl FnOnce() -> T) -> T {
+    let _guard = DataDirGuard::new(dir);
+    open()
 }
 
 struct Output {

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, Metadata};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path as FilePath;
 
 use object_store::path::Path;
@@ -69,7 +70,11 @@ fn inherit_owner(directory: &File, parts: &[String]) {
     }
 }
 
+/// `None` if the clusters have different owners: in a shared directory, any account can create one.
 fn directory_of_a_cluster(root: &FilePath) -> Option<Metadata> {
-    let mut entries = fs::read_dir(root).ok()?.flatten();
-    entries.find(|entry| entry.file_name().to_string_lossy().parse::<SystemId>().is_ok())?.metadata().ok()
+    let entries = fs::read_dir(root).ok()?.flatten();
+    let named = entries.filter(|entry| entry.file_name().to_string_lossy().parse::<SystemId>().is_ok());
+    let mut clusters = named.filter_map(|entry| entry.metadata().ok()).filter(Metadata::is_dir);
+    let first = clusters.next()?;
+    clusters.all(|other| other.uid() == first.uid()).then_some(first)
 }
