@@ -103,7 +103,8 @@ impl Client {
     /// except for its status. With `allow_data_loss`, it goes on although the archive cannot be replayed to its end.
     ///
     /// # Errors
-    /// [`ClientError::Invalid`] when the server is a member of a cluster, or unless there is exactly one endpoint.
+    /// [`ClientError::Invalid`] when the server is a member of a cluster, or unless there is exactly one endpoint. A finished
+    /// promotion is confirmed instead, until the first restart or failover of its cluster.
     pub async fn promote(&self, allow_data_loss: bool) -> Result<v1::PromoteResponse, ClientError> {
         self.promote_with(v1::PromoteRequest { allow_data_loss, ..Default::default() }).await
     }

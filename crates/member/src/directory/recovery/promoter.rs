@@ -121,10 +121,20 @@ impl Callers {
         is_heard
     }
 
-    pub(super) fn succeed(mut self, settled: &Settled) {
+    /// The calls that the running promotion fulfils. One with another intent is told to ask again, because a drill has fenced
+    /// nobody, and a replacement is no drill.
+    fn into_fulfilled(mut self) -> Vec<Request> {
+        let made_as = self.waiting.first().and_then(|request| request.promotion.intent);
         self.queue.close();
-        let queued = std::iter::from_fn(|| self.queue.try_recv().ok());
-        for request in self.waiting.into_iter().chain(queued) {
+        while let Ok(request) = self.queue.try_recv() {
+            self.waiting.push(request);
+        }
+        self.waiting.retain(|request| request.promotion.intent.is_none() || request.promotion.intent == made_as);
+        self.waiting
+    }
+
+    pub(super) fn succeed(self, settled: &Settled) {
+        for request in self.into_fulfilled() {
             if request.answer.send(Ok(settled.clone())).is_err() {
                 tracing::debug!("a client did not wait for the promotion");
             }
@@ -134,6 +144,7 @@ impl Callers {
 
 #[cfg(test)]
 mod tests {
+    use understudy_rules::succession::Intent;
     use understudy_types::SystemId;
 
     use super::*;
@@ -153,6 +164,19 @@ mod tests {
             assert!(callers.next(PATIENCE).await.is_some());
             assert_eq!(callers.end_if_cancelled(), !has_deadline);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drill_is_no_success_for_a_call_that_wants_to_replace() {
+        let (promoter, mut callers) = Promoter::new();
+        for intent in [Some(Intent::Copy), Some(Intent::Replace), None, Some(Intent::Copy)] {
+            let promotion = Promotion { intent, ..Promotion::default() };
+            assert!(timeout(PATIENCE, promoter.promote(promotion, None)).await.is_err());
+        }
+        assert!(callers.next(PATIENCE).await.is_some());
+
+        let fulfilled = Vec::from_iter(callers.into_fulfilled().iter().map(|request| request.promotion.intent));
+        assert_eq!(fulfilled, [Some(Intent::Copy), None, Some(Intent::Copy)]);
     }
 
     #[tokio::test(start_paused = true)]
