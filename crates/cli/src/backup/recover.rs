@@ -241,7 +241,8 @@ async fn recover(
         }
         None => error.into(),
     })?;
-    let Recovered { cluster: new, intact, old_store, gain, leftovers, mut warnings } = recovered;
+    // After a refusal, a restore is no way out: it would make a second primary, too.
+    let Recovered { cluster: new, intact, old_store, gain, leftovers, mut warnings } = recovered?;
     let standing = new.predecessor.as_ref().and_then(|predecessor| predecessor.standing);
     let url = &new.settings.archive_url;
     warnings

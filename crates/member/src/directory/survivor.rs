@@ -190,8 +190,12 @@ impl Survivor {
     }
 
     /// Makes the data that of a new cluster, which the next start creates. [`Survivor::decide`] must have agreed, and
-    /// is asked again before the last step.
-    pub async fn recover(mut self, order: Order, bump: Option<RevisionBump>) -> Result<Recovered, NodeError> {
+    /// is asked again before the last step. The inner error is its refusal.
+    pub async fn recover(
+        mut self,
+        order: Order,
+        bump: Option<RevisionBump>,
+    ) -> Result<Result<Recovered, SuccessionError>, NodeError> {
         let (data_dir, identity) = (self.dir.path().to_owned(), self.identity().clone());
         if self.is_witness() {
             return Err(NodeError::CannotJoin { why: WITNESS.to_owned() });
@@ -265,8 +269,10 @@ impl Survivor {
             gain.is_behind |= rest.is_behind;
             gain.problem = rest.until.map(|until| format!("WAL up to {until} was archived meanwhile")).or(rest.problem);
         }
-        let decided = self.decide(order, Some(&new)).await;
-        let (standing, warnings) = decided.map_err(|why| NodeError::CannotRecover(why.to_string()))?;
+        let (standing, warnings) = match self.decide(order, Some(&new)).await {
+            Ok(decided) => decided,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
         let url = &self.state.settings.archive_url;
         let new = new.succeeding(standing, url, url);
 
@@ -279,7 +285,7 @@ impl Survivor {
         })
         .await?;
         let gain = ArchiveGain { users_unchecked: archive.users_unchecked, ..gain };
-        Ok(Recovered { cluster: new, intact, old_store, gain, leftovers, warnings })
+        Ok(Ok(Recovered { cluster: new, intact, old_store, gain, leftovers, warnings }))
     }
 }
 
