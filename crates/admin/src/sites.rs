@@ -156,6 +156,11 @@ impl Admin {
         let reading = async {
             repository.check_archive().await?;
             if let Some(present) = state.demotion {
+                // Standbys wait for the last note, which may be that of a rejected proposal. A new demotion outranks it, once
+                // no standby can win the present one any more.
+                if repository.fate().await?.open_demotion() > Some(present.number) {
+                    repository.decide(present.number, Outcome::Cancelled { time_ms: unix_ms() }).await?;
+                }
                 // A command that took it back may have been interrupted.
                 let is_void = match repository.outcome_of(present.number).await? {
                     Some(Outcome::Cancelled { .. }) => true,

@@ -119,6 +119,21 @@ async fn a_demotion_holds_through_every_api_and_a_restart_until_it_is_taken_back
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_demotion_outranks_the_note_of_a_rejected_one() -> Result<()> {
+    let (cluster, archive) = with_backup(&one_node()).await?;
+    let standby = standby_of(&archive.url()).await?;
+    let old = cluster.client("n1", WAIT_MAX).status().await?.system_id;
+    at(&cluster, &["demote"]).await?;
+    std::fs::write(archive.dir().join(old).join("fate/1000.demoted"), "")?;
+
+    at(&cluster, &["demote"]).await?;
+    let new = promote(&standby, &[]).await?;
+    ensure!(new["complete"] == true, "{new}");
+    standby.finish().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_standby_that_cannot_reach_the_original_repository_promises_nothing() -> Result<()> {
     let (cluster, archive) = with_backup(&one_node()).await?;
     at(&cluster, &["demote"]).await?;

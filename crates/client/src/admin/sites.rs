@@ -28,7 +28,8 @@ impl Client {
             let statuses =
                 || answers.iter().filter_map(|node| node.answer.as_ref().ok()).filter(|it| it.system_id == system_id);
             let mut demotions = statuses().filter_map(|status| status.demotion.as_ref());
-            if let Some(ended) = demotions.find(|demotion| demotion.number == begun.number && demotion.end.is_some()) {
+            // A concurrent call may have given the demotion a higher number.
+            if let Some(ended) = demotions.find(|demotion| demotion.number >= begun.number && demotion.end.is_some()) {
                 return Ok(ended.clone());
             }
 
