@@ -128,8 +128,11 @@ pub async fn store_backup(
     Ok(manifest)
 }
 
+/// The outcome for one file, with its size in bytes.
+type Uploaded = Result<(Put, u64), RepositoryError>;
+
 fn note_stored(
-    stored: Option<Result<Result<(Put, u64), RepositoryError>, tokio::task::JoinError>>,
+    stored: Option<Result<Uploaded, tokio::task::JoinError>>,
     progress: &watch::Sender<Progress>,
 ) -> Result<(), BackupError> {
     let Some(stored) = stored else { return Ok(()) };

@@ -14,18 +14,18 @@ use tower::util::MapResponse;
 
 use crate::transport::link::Link;
 
+type Answer = Response<Body>;
+
 /// When the last part of an answer was read.
 #[derive(Clone)]
 pub(crate) struct LastByte(Arc<Mutex<Instant>>);
 
 impl LastByte {
     /// Observes the answers to the calls over the returned service.
-    pub(crate) fn observe(
-        link: Link,
-    ) -> (MapResponse<Link, impl FnOnce(Response<Body>) -> Response<Body> + Clone>, Self) {
+    pub(crate) fn observe(link: Link) -> (MapResponse<Link, impl FnOnce(Answer) -> Answer + Clone>, Self) {
         let last_byte = Self(Arc::new(Mutex::new(Instant::now())));
         let observer = last_byte.clone();
-        let observe = move |response: Response<Body>| response.map(|body| observer.observe_body(body));
+        let observe = move |response: Answer| response.map(|body| observer.observe_body(body));
         (MapResponse::new(link, observe), last_byte)
     }
 
