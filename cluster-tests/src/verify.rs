@@ -23,6 +23,7 @@ async fn ask_all(clients: &[NodeClient]) -> Result<Vec<Result<VerifyReport, toni
     let answers = join_all(clients.iter().map(NodeClient::verify)).await;
     for report in answers.iter().flatten() {
         ensure!(report.differing_keys == 0 && report.difference.is_none(), "verify has found a difference: {report:?}");
+        ensure!(report.wrong_counts.is_empty(), "verify has found a wrong count of keys: {report:?}");
     }
     Ok(answers)
 }
