@@ -40,7 +40,7 @@ pub enum Part {
     Seeds,
     /// Upgrades from the servers of all releases.
     Releases,
-    /// The scenes of the simulation with real processes.
+    /// The scenes of the simulation with real processes, and distant or thin links.
     Partitions,
     /// Each fault in each kind of file.
     Damage,
@@ -61,7 +61,7 @@ impl Part {
         match self {
             Self::Seeds => "test(seeds::long::)",
             Self::Releases => "test(update::long::)",
-            Self::Partitions => "test(comeback::long::)",
+            Self::Partitions => "test(/^failover::.*::long::/)",
             Self::Damage => "test(each_file::long::)",
             Self::Kubernetes => "test(chart::long::)",
             Self::Compose => "test(compose::long::)",
