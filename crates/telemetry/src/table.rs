@@ -1,6 +1,6 @@
 //! The table of all metrics: name, kind, labels and help text.
 //!
-//! `/metrics` shows only metrics of this table, and a test checks that `docs/operate/monitoring.md` lists the same ones. To add
+//! `/metrics` shows only metrics of this table, and a test checks that `docs/reference/metrics.md` lists the same ones. To add
 //! a gauge, add a line here and a call in [`super::collect`].
 //!
 //! Names begin with `understudy_` and contain the base unit; counters end with `_total`. The values of a label are
@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn the_documentation_lists_the_same_metrics() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operate/monitoring.md");
-        let text = std::fs::read_to_string(path).expect("docs/operate/monitoring.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
+        let text = std::fs::read_to_string(path).expect("docs/reference/metrics.md");
         let listed: Vec<&str> = text.lines().filter(|line| line.starts_with("| `understudy_")).collect();
         let expected: Vec<String> = TABLE
             .iter()
@@ -214,6 +214,6 @@ mod tests {
                 format!("| `{name}` | {} | {} | {help} |", kind.as_str(), labels.join(", "))
             })
             .collect();
-        assert_eq!(listed, expected, "\ndocs/operate/monitoring.md should have:\n{}\n", expected.join("\n"));
+        assert_eq!(listed, expected, "\ndocs/reference/metrics.md should have:\n{}\n", expected.join("\n"));
     }
 }

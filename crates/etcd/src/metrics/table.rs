@@ -37,7 +37,7 @@ understudy_telemetry::metrics! {
 mod tests {
     #[test]
     fn the_manual_lists_every_metric() {
-        let page = include_str!("../../../../docs/guide/etcd.md");
+        let page = include_str!("../../../../docs/reference/metrics.md");
         for metric in super::TABLE {
             assert!(page.contains(&format!("| `{}` | {} |", metric.name, metric.help)), "{}", metric.name);
         }

@@ -139,7 +139,7 @@ fn errors_of_other_calls() -> Result<Vec<RpcError>> {
 /// A running cluster has only some of the metrics. Another test checks that the documented ones are those of the server.
 #[test]
 fn metrics_keep_their_names_types_and_labels() -> Result<()> {
-    let text = std::fs::read_to_string(workspace().join("docs/operate/monitoring.md"))?;
+    let text = std::fs::read_to_string(workspace().join("docs/reference/metrics.md"))?;
     let rows = text.lines().filter(|line| line.starts_with("| `understudy_"));
     let fact = |row: &str| {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect();
