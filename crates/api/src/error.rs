@@ -3,7 +3,7 @@
 //! The gRPC services of a node return an [`RpcError`] as a `tonic::Status`, and the client reads it back. Programs
 //! decide by the [`Reason`], which is stable, and never by the message, which is for people: it says what is wrong and
 //! what to do. The reason and its metadata are sent as a `google.rpc.ErrorInfo` of domain [`DOMAIN`] in the status
-//! details. A test generates the table of all reasons in docs/guide/grpc.md.
+//! details. A test generates the table of all reasons in docs/reference/errors.md.
 
 mod reason;
 mod slots;
@@ -42,7 +42,7 @@ pub struct RpcError {
     pub reason: Reason,
     /// For people: what is wrong, and what to do.
     pub message: String,
-    /// Further facts for programs; docs/guide/grpc.md lists them.
+    /// Further facts for programs; docs/reference/errors.md lists them.
     pub metadata: BTreeMap<String, String>,
 }
 

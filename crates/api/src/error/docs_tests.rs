@@ -1,4 +1,4 @@
-//! Checks that docs/guide/grpc.md contains the table of error reasons. With `UPDATE_DOCS=1`, the test writes it.
+//! Checks that docs/reference/errors.md contains the table of error reasons. With `UPDATE_DOCS=1`, the test writes it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -38,13 +38,15 @@ fn explanation(reason: Reason) -> (&'static str, &'static str) {
         Reason::PositionAbandoned => ("A failover lost the position of the token or read.", "start a new session"),
         Reason::PositionNotReached => ("The node did not reach the position in time.", "at another node"),
         Reason::PositionTooOld => (
-            "The position is older than `history_retention`, or a scan on a standby has [lost its versions](reading.md#long-scans-on-a-standby).",
+            "The position is older than `history_retention`, or a scan on a standby has [lost its versions](../guide/reading.md#long-scans-on-a-standby).",
             "read at a later position",
         ),
         Reason::TooStale => ("The node's data is older than `max_staleness`.", "at another node"),
         Reason::TooManyReads => ("Too many reads wait, or too many scans run.", "after a pause, or at another node"),
         Reason::NodeBusy => ("The node is at its limit of connections, requests or bytes.", "after a pause"),
-        Reason::ScanExpired => ("The client stopped reading a scan.", "[after the last key](reading.md#scans)"),
+        Reason::ScanExpired => {
+            ("The client stopped reading a scan.", "[after the last key](../guide/reading.md#scans)")
+        }
         Reason::NotLeader => ("Reserved: another node is the Raft leader.", "at `leader_address`"),
         Reason::WalRemoved => ("The node no longer has the requested WAL.", "use another node or the archive"),
         Reason::WalDamaged => ("The requested WAL is damaged on this node.", "use another node or the archive"),
@@ -100,13 +102,16 @@ fn the_documentation_lists_every_reason() {
     let rows = Reason::ALL.map(row).concat();
     let table = format!("| reason | gRPC code | meaning | retry | metadata |\n|---|---|---|---|---|\n{rows}");
     let folder = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs tests");
-    let path = Path::new(&folder).join("../../docs/guide/grpc.md");
-    let text = std::fs::read_to_string(&path).expect("docs/guide/grpc.md");
+    let path = Path::new(&folder).join("../../docs/reference/errors.md");
+    let text = std::fs::read_to_string(&path).expect("docs/reference/errors.md");
     let (before, rest) = text.split_once(BEGIN).expect("the beginning of the table");
     let (documented, after) = rest.split_once(END).expect("the end of the table");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(&path, format!("{before}{BEGIN}{table}{END}{after}")).expect("written");
     } else {
-        assert!(documented == table, "docs/guide/grpc.md is out of date; run this test with UPDATE_DOCS=1:\n{table}");
+        assert!(
+            documented == table,
+            "docs/reference/errors.md is out of date; run this test with UPDATE_DOCS=1:\n{table}"
+        );
     }
 }
