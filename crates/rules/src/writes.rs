@@ -101,6 +101,7 @@ impl<T> Schedule<T> {
 
     /// Takes the write that enters the WAL next, unless it costs more than `cost_max`. `now` is a monotonic time.
     pub fn take(&mut self, gate: Gate, now: Duration, cost_max: u64) -> Next<T> {
+        self.ordinary.work_max = gate.price_max();
         self.credit.accrue(gate, now, self.ordinary.cost());
         let ordinary = self.ordinary.next_cost().filter(|cost| self.credit.covers(gate, *cost));
         let urgent = self.urgent.next_cost().filter(|_| gate != Gate::Closed);
@@ -119,6 +120,11 @@ impl<T> Schedule<T> {
             _ => None,
         };
         taken.map_or(Next::Nothing, Next::Write)
+    }
+
+    /// A write of `flow` has cost this much more than its request showed. The next write of the flow pays for that.
+    pub fn charge(&mut self, flow: Flow, cost: u64) {
+        self.ordinary.charge(flow, cost);
     }
 
     /// Returns the ordinary write that was just taken. Its flow waits until [`Self::resume`], and the write then goes first.

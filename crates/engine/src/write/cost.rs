@@ -1,4 +1,4 @@
-//! What a write asks of the store, as far as the request shows it.
+//! What a write asks of the store.
 
 use bytes::Bytes;
 use understudy_rules::writes::cost;
@@ -10,6 +10,8 @@ use crate::write::request::Action;
 
 /// A guess at the keys that the deletion of a range without a limit finds.
 const UNLIMITED_RANGE_KEYS: u64 = 100;
+/// A request shows neither the headers of its record nor the lookups of system keys. Differences of that size are not charged.
+const EXCESS_MIN: u64 = 4 << 10;
 
 pub(crate) fn of_request(action: &Action, size: TxnSize) -> u64 {
     let mut found_keys = 0_u64;
@@ -21,6 +23,11 @@ pub(crate) fn of_request(action: &Action, size: TxnSize) -> u64 {
         }
     }
     cost(size.bytes, size.parts + found_keys.min(COMMIT_OPERATIONS_MAX as u64) as usize)
+}
+
+/// What a write has cost beyond the estimate from its request, as when it has read a range or revoked a lease with many keys.
+pub(crate) fn excess(estimate: u64, record_bytes: usize, keys_read: usize) -> Option<u64> {
+    cost(record_bytes, keys_read).checked_sub(estimate).filter(|excess| *excess >= EXCESS_MIN.max(estimate))
 }
 
 pub(crate) fn of_record(decoded: &DecodedRecord) -> u64 {

@@ -210,6 +210,11 @@ impl CommitQueue {
         Some(turn)
     }
 
+    /// See [`Schedule::charge`].
+    pub(crate) fn charge(&self, flow: Flow, cost: u64) {
+        self.state.lock().schedule.charge(flow, cost);
+    }
+
     /// Takes back a write that has missed the cache. Returns the keys to read before its flow is resumed.
     pub(crate) fn suspend(&self, turn: Turn<Queued>) -> Vec<Bytes> {
         let mut keys = Vec::new();

@@ -62,11 +62,13 @@ pub(crate) struct Lookups<'a> {
     pub may_miss: bool,
     /// A lookup has failed for that reason.
     pub has_missed: bool,
+    pub keys_read: usize,
 }
 
 impl<'a> Lookups<'a> {
     pub fn new(shared: &'a Shared, at: Lsn, latency: &'a mut DiskLatency) -> Self {
-        Self { shared, at, disk: shared.store.snapshot(at), cached: None, latency, may_miss: false, has_missed: false }
+        let disk = shared.store.snapshot(at);
+        Self { shared, at, disk, cached: None, latency, may_miss: false, has_missed: false, keys_read: 0 }
     }
 
     fn look_up<T>(&mut self, read: impl FnOnce(&mut dyn Snapshot) -> Result<T, StoreError>) -> Result<T, StoreError> {
@@ -90,6 +92,7 @@ impl<'a> Lookups<'a> {
 
 impl Snapshot for Lookups<'_> {
     fn get(&mut self, space: Space, key: &[u8], values: Values) -> Result<Option<VersionedValue>, StoreError> {
+        self.keys_read += 1;
         match space {
             Space::User => self.look_up(|snapshot| snapshot.get(space, key, values)),
             Space::System => self.disk.get(space, key, values),
@@ -101,7 +104,7 @@ impl Snapshot for Lookups<'_> {
     }
 
     fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
-        self.disk.scan(scan)
+        self.disk.scan(scan).inspect(|page| self.keys_read += page.entries.len())
     }
 }
 

@@ -27,6 +27,7 @@ use crate::error::EngineFailure;
 use crate::session::Session;
 use crate::shared::Shared;
 use crate::write::commit::{CommitError, UnknownReason};
+use crate::write::cost::excess;
 use crate::write::decider::{Decider, Verdict};
 use crate::write::queue::{Decision, Entry, Queued};
 use crate::write::read_ahead::{DiskLatency, Lookups, Readers};
@@ -36,6 +37,8 @@ use crate::write::space;
 
 /// Bytes of commits that are appended at once, unless a single commit is larger. Small commits do not wait for the decision on such a one.
 const BATCH_BYTES_MAX: usize = 512 << 10;
+/// A batch is answered only when it ends, and a small request can take long.
+const BATCH_TIME_MAX: Duration = Duration::from_millis(5);
 /// How long the sequencer waits for commits before it checks for time-dependent work.
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 /// How often it checks for expiry while commits are paused.
@@ -126,7 +129,8 @@ impl Sequencer {
         let shared = Arc::clone(&self.shared);
         let mut lookups = Lookups::new(&shared, visible, latency);
         let pressure = shared.pressure(visible);
-        let now = shared.clock.monotonic().saturating_duration_since(self.began);
+        let began = shared.clock.monotonic();
+        let now = began.saturating_duration_since(self.began);
         let taken = shared.observer().map(|_| Instant::now());
 
         let mut answers = Vec::new();
@@ -144,6 +148,9 @@ impl Sequencer {
             if matches!(reply.level(), DurabilityLevel::RemoteWrite | DurabilityLevel::RemoteApply) {
                 *self.session.last_remote_commit.lock() = Some(self.shared.clock.monotonic());
             }
+
+            let encoded_before = self.encoded.len();
+            lookups.keys_read = 0;
             // A seal waits for this batch, so commits that are not encoded yet are refused.
             let over = failure.is_some() || self.session.closed().is_some();
             let answer = match over {
@@ -157,6 +164,10 @@ impl Sequencer {
                 self.readers.read(turn.flow, self.session.queue.suspend(turn));
                 continue;
             }
+            if let Some(excess) = excess(cost, self.encoded.len() - encoded_before, lookups.keys_read) {
+                self.session.queue.charge(turn.flow, excess);
+            }
+
             if let (Some(observer), Some(queued), Some(taken)) = (self.shared.observer(), queued, taken)
                 && let Ok(Decision::Appended { position, .. }) = &answer
             {
@@ -167,6 +178,9 @@ impl Sequencer {
             // A small request may produce a large record.
             if failure.is_none() && self.encoded.len() >= BATCH_BYTES_MAX {
                 failure = self.append(taken).err().map(EngineFailure::from);
+            }
+            if shared.clock.monotonic() >= began + BATCH_TIME_MAX {
+                break;
             }
         }
         if failure.is_none() {

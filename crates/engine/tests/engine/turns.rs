@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use understudy_engine::{Action, CommitError, Engine, SystemClock, Ticket, Write};
+use understudy_engine::{Action, CommitError, Engine, Step, SystemClock, Ticket, Txn, Write};
 use understudy_rules::writes::Flow;
 use understudy_rules::writes::pace::Bottleneck;
+use understudy_store::KeyRange;
 use understudy_testkit::clock::TestClock;
 use understudy_types::{DurabilityLevel, LeaseId, Lsn};
 
@@ -97,6 +98,24 @@ async fn a_keep_alive_passes_the_batch_job_on_its_own_connection() {
     let job = engine.submit(batch(&[LARGE]));
     engine.execute(from(JOB, Action::KeepAlive(lease)), deadline()).await.unwrap();
     assert!(job[0].place().unwrap().is_queued());
+}
+
+#[tokio::test]
+async fn a_client_pays_for_the_keys_that_its_small_requests_visit() {
+    let engine = paced().await;
+    engine.set_standby_rate(None);
+    let keys = (0..8_000).map(|number| put(&format!("many/{number}"), ""));
+    lsns(engine.submit([from(JOB, Action::commit(keys.collect()))])).await;
+
+    let keys = KeyRange::prefix("many/".into());
+    let delete = Txn { then: vec![Step::DeleteRange { keys, limit: None, previous: false }], ..Txn::default() };
+    let pause = engine.pause_commits();
+    let job = engine.submit([from(JOB, Action::Txn(Arc::new(delete))), write(JOB, "job", 1)]);
+    let app = engine.submit((0..3).map(|_| write(APP, "app", 20_000)));
+    drop(pause);
+
+    let job = lsns(job).await;
+    assert!(lsns(app).await.iter().all(|app| (job[0]..job[1]).contains(app)));
 }
 
 #[tokio::test]

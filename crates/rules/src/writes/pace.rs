@@ -18,7 +18,8 @@ const BURST_BYTES: u64 = 256 << 10;
 /// The rate leaves the applier room to remove its backlog in this part of a second. A faster control would oscillate with
 /// distant standbys.
 const CATCH_UPS_PER_SECOND: u64 = 5;
-/// No write saves up for longer, so the largest commit meets an ordinary deadline at the lowest rate.
+/// No write pays for more than this time at the present rate, or lets another client go ahead for longer. So the largest commit
+/// meets an ordinary deadline at the lowest rate, also beside a batch job.
 const SAVING_SECONDS_MAX: u64 = 4;
 /// A longer time between two decisions was idle, and earns no more credit.
 const ACCRUAL_MAX: Duration = Duration::from_millis(100);
@@ -101,6 +102,11 @@ impl Gate {
         lowest.map_or(Self::Open, |(rate, by)| Self::Paced { rate, by })
     }
 
+    /// The most that one write pays.
+    pub(super) fn price_max(self) -> u64 {
+        if let Self::Paced { rate, .. } = self { rate.saturating_mul(SAVING_SECONDS_MAX) } else { u64::MAX }
+    }
+
     pub fn bottleneck(self) -> Bottleneck {
         match self {
             Self::Open => Bottleneck::Sequencer,
@@ -137,7 +143,7 @@ impl Credit {
         self.bytes = match gate {
             Gate::Paced { rate, .. } => {
                 let earned = (rate as f64 * elapsed.as_secs_f64()) as u64;
-                (self.bytes + earned).min(BURST_BYTES + price(waiting_cost, rate))
+                (self.bytes + earned).min(BURST_BYTES + waiting_cost.min(gate.price_max()))
             }
             Gate::Open => BURST_BYTES,
             Gate::UrgentOnly(_) | Gate::Closed => self.bytes,
@@ -147,7 +153,7 @@ impl Credit {
     pub fn covers(&self, gate: Gate, cost: u64) -> bool {
         match gate {
             Gate::Open => true,
-            Gate::Paced { rate, .. } => self.bytes >= price(cost, rate),
+            Gate::Paced { .. } => self.bytes >= cost.min(gate.price_max()),
             Gate::UrgentOnly(_) | Gate::Closed => false,
         }
     }
@@ -155,10 +161,6 @@ impl Credit {
     pub fn spend(&mut self, cost: u64) {
         self.bytes = self.bytes.saturating_sub(cost);
     }
-}
-
-fn price(cost: u64, rate: u64) -> u64 {
-    cost.min(rate.saturating_mul(SAVING_SECONDS_MAX))
 }
 
 /// Measures [`Pressure::apply_rate`].

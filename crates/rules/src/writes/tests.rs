@@ -110,6 +110,28 @@ fn the_largest_write_saves_up_for_four_seconds() {
 }
 
 #[test]
+fn the_largest_write_lets_a_batch_job_go_ahead_for_four_seconds() {
+    let mut queue = Queue::default();
+    queue.push(&"B".repeat(20));
+    assert_eq!(queue.take(SLOW, 0), None);
+
+    queue.schedule.push(Turn { flow: Flow::Undo, number: 100, cost: 12 * MIB, item: 'A' }, false);
+    let taken: String = (0..8_500).step_by(100).filter_map(|ms| queue.take(SLOW, ms)).collect();
+    assert_eq!(taken, "BBBBA");
+}
+
+#[test]
+fn the_next_write_pays_for_work_that_a_request_did_not_show() {
+    let mut queue = Queue::default();
+    queue.push("aabbb");
+    assert_eq!(queue.take(Gate::Open, 0), Some('a'));
+
+    queue.schedule.charge(flow(b'a'), MIB);
+    assert_eq!(queue.drain(SLOW, 0), "bbb");
+    assert_eq!(queue.drain(Gate::Open, 0), "a");
+}
+
+#[test]
 fn a_removed_write_costs_its_client_nothing() {
     let mut queue = Queue::default();
     queue.push("BAa");

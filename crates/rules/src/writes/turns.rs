@@ -23,6 +23,8 @@ struct Waiting<T> {
     turn: Turn<T>,
     /// The virtual time at which it is finished. It is set when the write becomes the first of its flow.
     due: Option<u64>,
+    /// What the ideal server does for it. It is set together with `due`.
+    work: u64,
 }
 
 #[derive(Debug)]
@@ -51,11 +53,14 @@ pub(super) struct Turns<T> {
     ideal: IdealServer,
     count: usize,
     cost: u64,
+    /// A write that costs more gets the turn of one that costs this much.
+    pub work_max: u64,
 }
 
 impl<T> Default for Turns<T> {
     fn default() -> Self {
-        Self { lines: BTreeMap::new(), ready: BTreeMap::new(), ideal: IdealServer::default(), count: 0, cost: 0 }
+        let ideal = IdealServer::default();
+        Self { lines: BTreeMap::new(), ready: BTreeMap::new(), ideal, count: 0, cost: 0, work_max: u64::MAX }
     }
 }
 
@@ -63,7 +68,7 @@ impl<T> Turns<T> {
     pub fn push(&mut self, turn: Turn<T>) {
         self.change(turn.flow, |line, _| {
             line.cost += turn.cost;
-            line.waiting.push_back(Waiting { turn, due: None });
+            line.waiting.push_back(Waiting { turn, due: None, work: 0 });
         });
     }
 
@@ -76,16 +81,27 @@ impl<T> Turns<T> {
         let first = self.change(flow, |line, _| {
             line.cost -= cost;
             line.waiting.pop_front()
+        })?;
+        self.ideal.serve(first.work);
+        Some(first.turn)
+    }
+
+    /// Adds to the cost of the flow's next write, if one waits.
+    pub fn charge(&mut self, flow: Flow, cost: u64) {
+        self.change(flow, |line, ideal| {
+            let Some(first) = line.waiting.front_mut().filter(|_| !line.is_suspended) else { return };
+            ideal.cancel(flow, first.work);
+            first.due = None;
+            first.turn.cost += cost;
+            line.cost += cost;
         });
-        self.ideal.serve(cost);
-        first.map(|first| first.turn)
     }
 
     pub fn suspend(&mut self, turn: Turn<T>) {
         self.change(turn.flow, |line, _| {
             line.is_suspended = true;
             // It has had its turn, and is paid.
-            line.waiting.push_front(Waiting { turn: Turn { cost: 0, ..turn }, due: Some(0) });
+            line.waiting.push_front(Waiting { turn: Turn { cost: 0, ..turn }, due: Some(0), work: 0 });
         });
     }
 
@@ -97,9 +113,9 @@ impl<T> Turns<T> {
         self.change(flow, |line, ideal| {
             let indexes = line.index_of(numbers.start)..line.index_of(numbers.end);
             let mut removed = Vec::new();
-            for Waiting { turn, due } in line.waiting.drain(indexes) {
+            for Waiting { turn, due, work } in line.waiting.drain(indexes) {
                 if due.is_some() {
-                    ideal.cancel(flow, turn.cost);
+                    ideal.cancel(flow, work);
                 }
                 line.cost -= turn.cost;
                 removed.push(turn);
@@ -123,7 +139,10 @@ impl<T> Turns<T> {
 
         if let Some(first) = line.waiting.front_mut() {
             let cost = first.turn.cost;
-            first.due.get_or_insert_with(|| self.ideal.add(flow, cost));
+            if first.due.is_none() {
+                first.work = cost.min(self.work_max);
+                first.due = Some(self.ideal.add(flow, first.work));
+            }
             self.ready.extend(line.rank().map(|rank| (rank, (flow, cost))));
         } else if !line.is_suspended {
             self.lines.remove(&flow);
@@ -160,7 +179,7 @@ impl<T> Turns<T> {
     }
 }
 
-/// It has as much work left as the writes with a due time cost. So it remembers no flow once the queue is empty.
+/// It has as much work left as the writes with a due time have. So it remembers no flow once the queue is empty.
 #[derive(Debug, Default)]
 struct IdealServer {
     now: u64,
@@ -224,7 +243,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_flow_keeps_its_order_and_nothing_is_left_behind(steps in vec((0..8_u8, 0..4_u8, 1..5_000_u64), 0..200)) {
+        fn each_flow_keeps_its_order_and_nothing_is_left_behind(steps in vec((0..10_u8, 0..4_u8, 1..5_000_u64), 0..200)) {
             let mut turns = Turns::default();
             let mut model: Vec<(Flow, u64)> = Vec::new();
             for (number, (kind, client, cost)) in (0..).zip(steps) {
@@ -241,6 +260,8 @@ mod tests {
                         turns.remove(flow, &numbers);
                         model.retain(|(of, number)| *of != flow || !numbers.contains(number));
                     }
+                    5 => turns.charge(flow, cost),
+                    6 => turns.work_max = cost,
                     _ => {
                         turns.push(Turn { flow, number, cost, item: () });
                         model.push((flow, number));

@@ -107,3 +107,27 @@ async fn a_failed_read_ahead_fails_no_write() {
     assert_eq!((disk.ahead.get(), disk.by_sequencer.get()), (1, 1));
     assert_eq!(engine.unreadable(), None);
 }
+
+#[tokio::test]
+async fn a_write_is_answered_before_a_series_of_slow_ones_has_ended() {
+    let clock = TestClock::new(SystemClock);
+    clock.set_monotonic(Duration::ZERO);
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let released = Mutex::new(released);
+    let engine = Disk::new().open_cached(clock.clone(), move |key, _| {
+        match key {
+            b"slow" => clock.advance_monotonic(Duration::from_millis(100)),
+            b"stuck" => drop(released.lock().recv()),
+            _ => {}
+        }
+        Ok(())
+    });
+    promote(&engine);
+    engine.allow_metadata();
+    follow_flush(&engine);
+
+    let mut tickets = engine.submit(["quick", "slow", "stuck"].map(|key| write(JOB, key, 1)));
+    lsns([tickets.remove(0)]).await;
+    drop(release);
+    lsns(tickets).await;
+}
