@@ -185,7 +185,7 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
             None => dump::run(connect_to_read(&mut args.read).await?, args).await,
         },
         Command::Bench(args) => data::bench::run(connect().await?, output, args).await,
-        Command::Load(args) => load::run(connect().await?, output, args, deadline).await,
+        Command::Load(args) => load::run(connect().await?, output, args).await,
         Command::Import(ImportCommand::Etcd(args)) => import::etcd(&cli.global, *args).await,
         Command::Cert(command) => cert::run(output, command),
         Command::User(command) => access::user::run(&connect().await?, output, command).await,

@@ -4,12 +4,14 @@
 //! |---|---|
 //! | `commit`, `scan`, `read`, `keys` | requests, options and results |
 //! | `batch` | many commits in one call |
+//! | `bulk` | commits of a batch job, which are repeated while the cluster makes progress |
 //! | `session` | reads that never return an older state |
 //! | `txn` | transactions that the server evaluates |
 //! | `transact` | transactions that run the application's code, and retry after a conflict |
 //! | `two_phase` | prepared transactions |
 
 mod batch;
+pub(crate) mod bulk;
 pub(crate) mod commit;
 pub(crate) mod keys;
 pub(crate) mod read;

@@ -57,6 +57,7 @@ pub use coordination::election::{Election, Leader, LeaderStream, Leadership};
 pub use coordination::lease::{LeaseHandle, LeaseInfo, Revoked};
 pub use coordination::lock::Lock;
 pub use error::ClientError;
+pub use kv::bulk::BulkAttempts;
 pub use kv::commit::{Commit, CommitOutcome};
 pub use kv::keys::{Item, KeyInfo, Keys};
 pub use kv::read::{Consistency, ReadOptions, ReadPreference};

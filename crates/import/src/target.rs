@@ -128,7 +128,7 @@ impl Target {
         let leases: Vec<i64> = changes.iter().filter_map(Change::lease).collect();
         let send = || {
             let txn = self.series.txn().level(DurabilityLevel::On);
-            self.client.txn(changes.iter().fold(txn, |txn, change| txn.then(change.step())))
+            self.client.bulk_txn(changes.iter().fold(txn, |txn, change| txn.then(change.step())))
         };
         self.leases.grant(leases.iter().copied()).await?;
         let outcome = match send().await {

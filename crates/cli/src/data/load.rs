@@ -10,7 +10,7 @@
 //! | `source` | reads the files and groups records into batches | reader thread |
 //! | `pump` | sends the commits, limited in number and bytes | main task |
 //! | `write` | turns a batch into commits or a transaction | a task for each batch |
-//! | `pace` | adapts the bytes in flight, and decides whether a late commit is repeated | both |
+//! | `pace` | adapts the bytes in flight | both |
 //! | `account` | counts the results of all records | main task |
 //! | `acks` | writes a line per acknowledged record | main task |
 //!
@@ -37,7 +37,6 @@ mod write;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -53,15 +52,15 @@ use crate::data::undo::advice::{SEPARATE_ATTEMPTS, UndoAdvice};
 use crate::exit::Exit;
 use crate::output::{print, print_json, print_note};
 
-/// Loads the files and prints the summary. Fails if any record was not acknowledged. `timeout` is the deadline of `client`.
-pub async fn run(client: Client, output: Output, args: LoadArgs, timeout: Duration) -> anyhow::Result<Exit> {
+/// Loads the files and prints the summary. Fails if any record was not acknowledged.
+pub async fn run(client: Client, output: Output, args: LoadArgs) -> anyhow::Result<Exit> {
     let source = Source::new(&args)?;
     let acks = args.acks.as_deref().map(Acks::create).transpose()?;
     let bytes_read = Arc::new(AtomicU64::new(0));
     let progress = Progress::start(source.bytes_total(), Arc::clone(&bytes_read));
     let warn = progress.warner();
     let advice = UndoAdvice::ask_in_background(&client);
-    let pump = Pump::new(client, &args, timeout, acks, progress);
+    let pump = Pump::new(client, &args, acks, progress);
     let (mut account, problem) = pump.run(batches(source, bytes_read, warn), signals()?).await;
     if account.commits > 0 {
         account.advice = advice.await;

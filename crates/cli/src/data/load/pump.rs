@@ -6,7 +6,7 @@
 //! answer are counted as unknown.
 
 use std::collections::HashSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -44,7 +44,7 @@ pub struct Pump {
 }
 
 impl Pump {
-    pub fn new(client: Client, args: &LoadArgs, timeout: Duration, acks: Option<Acks>, progress: Progress) -> Self {
+    pub fn new(client: Client, args: &LoadArgs, acks: Option<Acks>, progress: Progress) -> Self {
         Self {
             client,
             mode: Mode {
@@ -52,7 +52,6 @@ impl Pump {
                 if_absent: args.if_absent,
                 series: Series::default(),
                 pace: Pace::default(),
-                timeout,
             },
             in_flight_max: usize::from(args.in_flight),
             acks,

@@ -1,8 +1,10 @@
 //! Writes one batch. Plain commits work with every server; only a batch with a TTL needs a transaction.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use understudy_client::{Client, ClientError, Commit, CommitOutcome, Compare, Reason, Series, Step, Txn, TxnOutcome};
+use understudy_client::{
+    BulkAttempts, Client, ClientError, Commit, CommitOutcome, Compare, Reason, Series, Step, Txn, TxnOutcome,
+};
 use understudy_types::{DurabilityLevel, NodeId, Position, RequestId};
 
 use crate::data::load::pace::Pace;
@@ -16,8 +18,6 @@ pub struct Mode {
     pub if_absent: bool,
     pub series: Series,
     pub pace: Pace,
-    /// The deadline of the client.
-    pub timeout: Duration,
 }
 
 pub struct Written {
@@ -53,24 +53,26 @@ impl Mode {
         let per_commit = if self.if_absent && !batch.has_ttl { 1 } else { batch.records.len() };
         let parts: Vec<Part<'_>> = batch.records.chunks(per_commit).map(|records| Part { records, id: None }).collect();
         let first_sent = Instant::now();
-        let mut last_sent = first_sent;
-        let mut outcomes = self.attempt(client, batch.has_ttl, &parts).await;
+        let mut attempts = BulkAttempts::new(client);
+        let mut outcomes = attempts.attempt(self.attempt(client, batch.has_ttl, &parts)).await;
 
         loop {
-            let now = Instant::now();
-            let late: Vec<usize> = (0..outcomes.len()).filter(|index| is_late(&outcomes[*index])).collect();
             if outcomes.iter().all(Result::is_ok) {
-                self.pace.note_success(batch.bytes, first_sent, now);
+                self.pace.note_success(batch.bytes, first_sent.elapsed());
             }
-            // An earlier end is no timeout: an administrator may have cancelled the wait.
-            let has_waited = now - last_sent >= self.timeout / 2;
-            if late.is_empty() || !has_waited || !self.pace.may_repeat(first_sent, last_sent, now) {
+
+            let late: Vec<usize> = (0..outcomes.len()).filter(|index| is_late(&outcomes[*index])).collect();
+            // An unknown outcome has the shorter limit of time.
+            let errors = late.iter().filter_map(|index| outcomes[*index].as_ref().err());
+            let gravest = errors.max_by_key(|error| matches!(error, ClientError::Unknown { .. }));
+            let Some(gravest) = gravest else { return outcomes };
+            if !attempts.may_repeat(gravest).await {
                 return outcomes;
             }
 
-            last_sent = now;
             let again: Vec<Part<'_>> = late.iter().map(|index| parts[*index].after(&outcomes[*index])).collect();
-            for (index, outcome) in late.into_iter().zip(self.attempt(client, batch.has_ttl, &again).await) {
+            let answers = attempts.attempt(self.attempt(client, batch.has_ttl, &again)).await;
+            for (index, outcome) in late.into_iter().zip(answers) {
                 outcomes[index] = outcome;
             }
         }

@@ -108,7 +108,7 @@ impl Client {
     /// remain. [`Step::delete_range`] is atomic, but limited.
     ///
     /// # Errors
-    /// As [`Client::txn`]. The error concerns the last commit: earlier ones may have deleted keys. Calling again is safe.
+    /// As [`Client::bulk_txn`]. The error concerns the last commit: earlier ones may have deleted keys. Calling again is safe.
     pub async fn delete_range(&self, keys: Keys) -> Result<Deleted, ClientError> {
         self.delete_range_with_progress(keys, |_| {}).await
     }
@@ -124,7 +124,7 @@ impl Client {
         let series = Series::default();
         loop {
             let txn = series.txn().then(Step::delete_range(keys.clone()).limit(DELETE_KEYS_MAX));
-            let outcome = self.txn(txn).await?;
+            let outcome = self.bulk_txn(txn).await?;
             let [StepResult::Delete { deleted, next, .. }] = &outcome.results[..] else {
                 return Err(without_results(&outcome));
             };
