@@ -70,7 +70,7 @@ pub enum Scene {
     /// In mode `required`, a commit needs longer to reach the standbys than the timeouts of their streams.
     ThinLinks,
     /// Only small packets leave the primary, so its standbys reconnect and receive nothing. One of them may come and go, too.
-    BlackHole { has_flapping_node: bool },
+    BlackHole { nodes: usize, has_flapping_node: bool },
     /// The primary is stopped in order, and the disk of its only standby hangs from the election until the primary has ended.
     StopBesideHungStandby,
 }
@@ -149,7 +149,7 @@ fn choose_node_ids(cluster: &Cluster, ids: [u64; 3]) -> Result<()> {
 }
 
 impl Scene {
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::PrimaryCutOff,
         Self::UnreachableLeader { nodes: 3 },
         Self::UnreachableLeader { nodes: 5 },
@@ -168,8 +168,9 @@ impl Scene {
         Self::DistantStandby,
         Self::StopBesideSlowStandby,
         Self::ThinLinks,
-        Self::BlackHole { has_flapping_node: false },
-        Self::BlackHole { has_flapping_node: true },
+        Self::BlackHole { nodes: 3, has_flapping_node: false },
+        Self::BlackHole { nodes: 3, has_flapping_node: true },
+        Self::BlackHole { nodes: 5, has_flapping_node: true },
         Self::StopBesideHungStandby,
     ];
 
@@ -203,9 +204,9 @@ impl Scene {
                 led_by_n1().primary_timeout(networks::FAR_TIMEOUT).node("n3", &["--witness"])
             }
             Self::ThinLinks => led_by_n1().sync("ANY 1 (*)", "required"),
-            Self::BlackHole { has_flapping_node: true } => of_size(5).sync("ANY 1 (*)", "required"),
-            Self::BlackHole { has_flapping_node: false } => {
-                Options::default().sync("ANY 1 (*)", "required").primary_timeout(networks::LONG_TIMEOUT)
+            Self::BlackHole { nodes, has_flapping_node: true } => of_size(nodes).sync("ANY 1 (*)", "required"),
+            Self::BlackHole { nodes, has_flapping_node: false } => {
+                of_size(nodes).sync("ANY 1 (*)", "required").primary_timeout(networks::LONG_TIMEOUT)
             }
         }
     }
@@ -235,7 +236,7 @@ impl Scene {
             Self::StopBesideSlowStandby => case.stop_beside_slow_standby().await,
             Self::StopBesideHungStandby => case.stop_beside_hung_standby().await,
             Self::ThinLinks => case.thin_links().await,
-            Self::BlackHole { has_flapping_node } => case.black_hole(has_flapping_node).await,
+            Self::BlackHole { has_flapping_node, .. } => case.black_hole(has_flapping_node).await,
             Self::NoRaftMessages => case.no_raft_messages().await,
             Self::NoStreamsFromNewPrimary => case.no_streams_from_new_primary().await,
         }

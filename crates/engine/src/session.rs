@@ -27,6 +27,8 @@ pub(crate) struct Session {
     pub remote_write: LsnWaiters,
     /// Commits that wait until they are safe and applied here.
     pub visible: LsnWaiters,
+    /// Retries of visible commits that the present sync list lacks.
+    pub listed: LsnWaiters,
     /// Commits that wait until the sync standbys have applied them.
     pub remote_apply: LsnWaiters,
     /// Commits that have reached their level but lack a majority's confirmation of this primary. This list never
@@ -50,6 +52,7 @@ impl Session {
             flushed: LsnWaiters::default(),
             remote_write: LsnWaiters::default(),
             visible: LsnWaiters::default(),
+            listed: LsnWaiters::all_reached(),
             remote_apply: LsnWaiters::default(),
             unconfirmed: LsnWaiters::default(),
             last_remote_commit: Mutex::default(),
@@ -74,7 +77,9 @@ impl Session {
             first
         });
         self.queue.close();
-        for waiters in [&self.flushed, &self.remote_write, &self.visible, &self.remote_apply, &self.unconfirmed] {
+        for waiters in
+            [&self.flushed, &self.remote_write, &self.visible, &self.listed, &self.remote_apply, &self.unconfirmed]
+        {
             waiters.close(why);
         }
         self.async_lag.held.close(why);

@@ -54,7 +54,8 @@ const OTHER_FILES: u64 = 1024;
 const NEEDS_TLS: &str =
     "this port requires TLS; give a client the CA with --tls-ca, and a member its certificate with --tls-cert";
 
-/// How long a new connection may take to complete its handshake and send the HTTP/2 preface.
+/// How long a new connection may take to complete its handshake and send the HTTP/2 preface. That is three round trips and a few
+/// kilobytes, so neither a distance on Earth nor a thin link reaches it.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A server pings a connection that has been silent for this time, and closes it if no byte moves for as long again.
 pub const PING_INTERVAL: Duration = Duration::from_secs(10);

@@ -16,8 +16,8 @@
 //! failover can undo it (INV-VISIBLE). At `remote_apply` it waits for the standbys again, because that level promises
 //! it.
 //!
-//! Inherited WAL is visible if it *may* have been acknowledged, although perhaps only this disk has it. So an answer that
-//! appends nothing also waits for the first record of the timeline, as every new commit does (INV-DURABLE). That includes
+//! WAL can be visible although only this disk has it: if it is inherited, or became safe under a weaker sync list. So an answer
+//! that appends nothing also waits for the present sync list, as every new commit does (INV-DURABLE). That includes
 //! refusals: from "no such transaction is prepared", a client concludes that its earlier attempt has succeeded.
 
 use std::sync::Arc;
@@ -184,13 +184,12 @@ impl Engine {
         let waiter = awaited.waiter;
         let (waiter, already_done, succeeded, output) = match awaited.decided(&session.visible, deadline).await? {
             Decision::Rejected { error, basis } => {
-                let basis = basis.max(session.first_record_end);
-                return wait_for_basis(session, basis, waiter, deadline).await.and(Err(error));
+                return self.wait_for_basis(session, basis, true, waiter, deadline).await.and(Err(error));
             }
             Decision::Unwritten { output, basis } => {
                 // The renewal of a short lease is never stored, so it needs no standby.
-                let basis = if let Output::Ttl(_) = output { basis } else { basis.max(session.first_record_end) };
-                wait_for_basis(session, basis, waiter, deadline).await?;
+                let needs_sync_list = !matches!(output, Output::Ttl(_));
+                self.wait_for_basis(session, basis, needs_sync_list, waiter, deadline).await?;
                 let committed = Committed { position: self.shared().visible_now(), already_done: false };
                 return Ok(Executed { committed, succeeded: true, output });
             }
@@ -205,6 +204,26 @@ impl Engine {
         Ok(Executed { committed, succeeded, output })
     }
 
+    /// Waits for the commits on which an answer without a write depends: those up to `basis`, and the visible ones.
+    async fn wait_for_basis(
+        &self,
+        session: &Session,
+        basis: Lsn,
+        needs_sync_list: bool,
+        waiter: Waiter,
+        deadline: Instant,
+    ) -> Result<(), CommitError> {
+        let basis = basis.max(self.shared().visible_now().lsn);
+        let waiter = Waiter { position: Position::new(session.timeline, basis), ..waiter };
+        let reached = async {
+            match needs_sync_list {
+                true => wait_for_sync_list(session, basis, &waiter).await,
+                false => session.visible.wait(basis, &waiter).await,
+            }
+        };
+        with_deadline(deadline, reached).await.map_err(|why| CommitError::NotDecided { why })
+    }
+
     pub(crate) async fn wait_for_acknowledgement(
         &self,
         session: &Session,
@@ -215,7 +234,7 @@ impl Engine {
         let position = waiter.position;
         let reached = async {
             if already_done {
-                session.visible.wait(session.first_record_end, &waiter).await?;
+                wait_for_sync_list(session, position.lsn, &waiter).await?;
             }
             wait_for_level(&self.shared().wal, session, &waiter).await?;
             loop {
@@ -248,10 +267,10 @@ impl Engine {
     }
 }
 
-/// Waits until the commits on which an answer without a write depends are visible.
-async fn wait_for_basis(session: &Session, basis: Lsn, waiter: Waiter, deadline: Instant) -> Result<(), CommitError> {
-    let waiter = Waiter { position: Position::new(session.timeline, basis), ..waiter };
-    with_deadline(deadline, session.visible.wait(basis, &waiter)).await.map_err(|why| CommitError::NotDecided { why })
+/// Waits until `lsn` is visible, and the present sync list has flushed it.
+async fn wait_for_sync_list(session: &Session, lsn: Lsn, waiter: &Waiter) -> Result<(), UnknownReason> {
+    session.visible.wait(lsn.max(session.first_record_end), waiter).await?;
+    session.listed.wait(lsn, waiter).await
 }
 
 async fn wait_for_level(wal: &Wal, session: &Session, waiter: &Waiter) -> Result<(), UnknownReason> {

@@ -50,6 +50,10 @@ impl Drop for Guard<'_> {
 }
 
 impl LsnWaiters {
+    pub(crate) fn all_reached() -> Self {
+        Self { state: Mutex::new(State { released: Lsn::MAX, ..State::default() }) }
+    }
+
     /// Waits until `lsn` is reached or the waits are closed.
     pub(crate) async fn wait(&self, lsn: Lsn, waiter: &Waiter) -> Outcome {
         let (receiver, _guard) = {
@@ -101,6 +105,12 @@ impl LsnWaiters {
             // This fails if the commit has just given up.
             sender.send(Ok(())).ok();
         }
+    }
+
+    /// Like [`Self::release`], but later waits may also find less reached than before.
+    pub(crate) fn set_reached(&self, lsn: Lsn) {
+        self.release(lsn);
+        self.state.lock().released = lsn;
     }
 
     /// Releases all commits, so that they find out again what they wait for. From now on, exactly the LSNs up to

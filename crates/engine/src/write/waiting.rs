@@ -103,6 +103,13 @@ impl Engine {
         }
     }
 
+    /// Sets the result of [`understudy_rules::sync::SyncManager::list_behind_at`].
+    pub fn set_list_behind_at(&self, lsn: Option<Lsn>) {
+        if let Some(session) = self.shared().session() {
+            session.listed.set_reached(lsn.unwrap_or(Lsn::MAX));
+        }
+    }
+
     /// Releases commits at level `remote_apply` up to `lsn`, the result of the sync rule for applies. They also wait
     /// until they are visible here.
     pub fn advance_remote_apply(&self, lsn: Lsn) {
@@ -145,11 +152,12 @@ impl Engine {
     }
 }
 
-fn stages(session: &Session) -> [(WaitStage, &crate::write::waiters::LsnWaiters); 6] {
+fn stages(session: &Session) -> [(WaitStage, &crate::write::waiters::LsnWaiters); 7] {
     [
         (WaitStage::Flush, &session.flushed),
         (WaitStage::RemoteWrite, &session.remote_write),
         (WaitStage::Visible, &session.visible),
+        (WaitStage::Visible, &session.listed),
         (WaitStage::RemoteApply, &session.remote_apply),
         (WaitStage::Confirmation, &session.unconfirmed),
         (WaitStage::AsyncLag, &session.async_lag.held),

@@ -122,6 +122,26 @@ async fn a_retry_gives_the_outcome_after_a_deadline_at_every_level() {
     }
 }
 
+/// INV-DURABLE: the commit became safe while the primary was alone, and now the list needs a standby.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_waits_while_the_present_sync_list_lacks_its_commit() {
+    let disk = Disk::new();
+    let engine = disk.open_primary();
+    let _safe = follow_flush(&engine);
+    let [first, second] =
+        [1, 2].map(|id| Commit { request_id: request(id), ..at(DurabilityLevel::On, vec![put("a", "1")]) });
+    let listed = commit(&engine, first.clone()).await.unwrap().position;
+    let position = commit(&engine, second.clone()).await.unwrap().position;
+
+    engine.set_list_behind_at(Some(listed.lsn));
+    assert!(commit(&engine, first).await.unwrap().already_done);
+    let again = start(&engine, second);
+    wait_for_count(&engine, 1).await;
+
+    engine.set_list_behind_at(None);
+    assert_eq!(again.await.unwrap(), Ok(Committed { position, already_done: true }));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_down_or_stop_ends_waits_as_unknown_at_every_level() {
     for why in [UnknownReason::StepDown, UnknownReason::Stopping] {

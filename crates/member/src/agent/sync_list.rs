@@ -94,11 +94,16 @@ impl SyncListHandle {
             return;
         }
         let had_lag_limit = manager.has_lag_limit();
+        let was_behind = manager.list_behind_at().is_some();
         event(&mut manager);
         let engine = &self.shared.engine;
         // This comes first: after a change to mode `async`, the positions below release commits without a standby.
         if had_lag_limit || manager.has_lag_limit() {
             engine.set_async_lag(manager.async_lag());
+        }
+        let behind_at = manager.list_behind_at();
+        if behind_at.is_some() || was_behind {
+            engine.set_list_behind_at(behind_at);
         }
         engine.advance_remote_write(manager.remote_write_lsn());
         engine.advance_safe(manager.safe_lsn());

@@ -39,12 +39,12 @@ pub fn tolerance(state: &ClusterState, nodes: &Assessment) -> Tolerance {
     let to_spare = match state.settings.sync_mode {
         SyncMode::Required => {
             let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
-            let able_beside = |next| names.standbys_of(next, state).filter(|node| is(*node, Health::takes_wal)).count();
+            let able_beside = |next| names.standbys_of(next, state).filter(|node| nodes.receives_wal(*node)).count();
             primaries().map(able_beside).min().unwrap_or(0).saturating_sub(acks)
         }
         SyncMode::Preferred | SyncMode::Async => usize::MAX,
     };
-    let for_lag = primaries().filter_map(|next| standbys_for_lag(state, next, |node| is(*node, Health::takes_wal)));
+    let for_lag = primaries().filter_map(|next| standbys_for_lag(state, next, |node| nodes.receives_wal(*node)));
     let to_spare = for_lag.map(|(able, needed)| able.saturating_sub(needed)).fold(to_spare, usize::min);
     let with_data = if state.sync.mode == SyncMode::Async { candidates } else { acks };
     let for_writes = votes.min(candidates).min(to_spare).min(with_data);
@@ -99,7 +99,7 @@ pub fn shortage(state: &ClusterState, nodes: &Assessment, left: &BTreeSet<NodeId
     if running < majority(voters.len()) {
         return Some(Shortage::Voters { running, all: voters.len() });
     }
-    let works = |node: &NodeId| left.contains(node) && nodes.of(*node).is_some_and(Health::takes_wal);
+    let works = |node: &NodeId| left.contains(node) && nodes.receives_wal(*node);
     let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
     let standbys_of = |primary| names.standbys_of(primary, state).filter(works).count();
     let candidates = state.members.iter().filter(|(node, member)| member.is_eligible() && works(node));

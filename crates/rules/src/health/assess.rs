@@ -26,6 +26,9 @@ use crate::state::{ClusterState, majority};
 /// How long a node that has started or returned may need until all others are connected to it, in milliseconds.
 /// Raised to [`exchange_ms_max`].
 const SETTLING_MS: u64 = 2_000;
+/// The time to connect for a node that has had its whole time in vain, and returns once more. It does not follow `primary_timeout`:
+/// if it is too short, the cost is one failover without loss, while writes have stood still anyway.
+const RETURN_MS_MIN: u64 = 1_000;
 /// A node is cut off after this time without a confirmed primary, or after `primary_timeout` if that is longer. A failover takes less.
 const CUT_OFF_MS_MIN: u64 = 5_000;
 
@@ -126,8 +129,9 @@ pub struct Assessment {
     /// How long the observing node has known the current timeline or election.
     pub phase_ms: u64,
     nodes: BTreeMap<NodeId, Health>,
-    /// When nodes were last unready, unknown, or under other rules for the sync list, if that is recent.
-    unready_at_ms: BTreeMap<NodeId, u64>,
+    /// The time that nodes still have to connect, because they were unready, unknown, or under other rules for the sync list.
+    connect_ms_left: BTreeMap<NodeId, u64>,
+    assessed_at_ms: u64,
     starvation: Starvation,
     primary_contact: PrimaryContact,
     /// What [`Self::next`] compares the rules with.
@@ -209,12 +213,30 @@ impl Assessment {
             Arc::ptr_eq(old, state)
                 || (old.sync == state.sync && old.settings == state.settings && old.members == state.members)
         });
-        let recent = |(node, health): (&NodeId, &Health)| {
-            let is_steady = has_same_rules && self.nodes.contains_key(node) && !next.is_unready(*node, health);
-            let at_ms = if is_steady { *self.unready_at_ms.get(node)? } else { now_ms };
-            (now_ms.saturating_sub(at_ms) < connect_ms(state.settings.primary_timeout_ms)).then_some((*node, at_ms))
+        let timeout_ms = state.settings.primary_timeout_ms;
+        let is_same_lack = self.primary_lacks_standbys(state) && next.primary_lacks_standbys(state);
+        let time_left = |(node, health): (&NodeId, &Health)| {
+            let left_ms = self.connect_ms_left.get(node).copied().unwrap_or(0);
+            let left_ms = if !has_same_rules || !self.nodes.contains_key(node) {
+                connect_ms(timeout_ms)
+            } else if !next.is_unready(*node, health) {
+                left_ms.saturating_sub(now_ms.saturating_sub(self.assessed_at_ms))
+            } else if is_same_lack {
+                // A node that comes and goes gets its time once in each lack, or it would hide the lack.
+                left_ms.max(RETURN_MS_MIN)
+            } else {
+                connect_ms(timeout_ms)
+            };
+            (left_ms > 0).then_some((*node, left_ms))
         };
-        Self { unready_at_ms: next.nodes.iter().filter_map(recent).collect(), state: Some(Arc::clone(state)), ..next }
+
+        let connect_ms_left = next.nodes.iter().filter_map(time_left).collect();
+        Self { connect_ms_left, assessed_at_ms: now_ms, state: Some(Arc::clone(state)), ..next }
+    }
+
+    fn primary_lacks_standbys(&self, state: &ClusterState) -> bool {
+        let primary = state.primary().and_then(|primary| self.running(primary.node));
+        primary.is_some_and(|health| health.has(Handicap::WithoutStandbys))
     }
 
     /// The primary, if it runs and has opened its timeline.
@@ -243,6 +265,11 @@ impl Assessment {
         self.starving().any(|(starving, _)| starving == node)
     }
 
+    /// Whether commits can rely on the node: it takes WAL, and WAL reaches it.
+    pub fn receives_wal(&self, node: NodeId) -> bool {
+        self.of(node).is_some_and(Health::takes_wal) && !self.starves(node)
+    }
+
     /// Whether `node` starves through the fault of `relay`. A relay cannot pass on a record that it is still receiving.
     pub fn starves_behind(&self, node: NodeId, relay: NodeId) -> bool {
         let end = |node| self.of(node).map(|health| health.report.wal.end.lsn);
@@ -259,7 +286,7 @@ impl Assessment {
     /// primary has had time to report that.
     pub fn is_ready_standby(&self, node: NodeId) -> bool {
         let is_ready = |health: &Health| health.is_responsive && !self.is_unready(node, health);
-        self.of(node).is_some_and(is_ready) && !self.unready_at_ms.contains_key(&node)
+        self.of(node).is_some_and(is_ready) && !self.connect_ms_left.contains_key(&node)
     }
 
     /// `None` if the node was never heard.

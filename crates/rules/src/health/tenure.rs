@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use understudy_types::NodeId;
 
 /// How long confirmation may be missing before the primary reports it, in milliseconds. A process that was paused finds its last
-/// confirmation expired, and the rounds that it sends at once are answered sooner than this.
+/// confirmation expired, and sends new rounds at once. If their answers need longer at a distance, the report is still true:
+/// the primary acknowledges nothing. It follows only a pause that could have caused a failover anyway.
 const UNCONFIRMED_MS_MAX: u64 = 300;
 const CONNECT_MS_MIN: u64 = 3_000;
 

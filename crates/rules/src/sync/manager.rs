@@ -88,6 +88,8 @@ pub struct SyncManager {
     safe_lsn: Lsn,
     remote_write_lsn: Lsn,
     remote_apply_lsn: Lsn,
+    /// What the rules in force yield now. Unlike the safe LSN, it can fall.
+    listed_lsn: Lsn,
     local_flush: Lsn,
     applied: Applied,
     standbys: Standbys,
@@ -121,6 +123,7 @@ impl SyncManager {
             safe_lsn,
             remote_write_lsn: safe_lsn,
             remote_apply_lsn: Lsn::INVALID,
+            listed_lsn: Lsn::INVALID,
             local_flush: Lsn::INVALID,
             applied: Applied::read(me, timeline, state),
             standbys: Standbys::default(),
@@ -220,6 +223,12 @@ impl SyncManager {
         self.safe_lsn
     }
 
+    /// How far the present list has flushed, if that is below the safe LSN: the WAL between them is inherited, or became safe under
+    /// a weaker rule, so a retry must not be told yet that it is done.
+    pub fn list_behind_at(&self) -> Option<Lsn> {
+        (self.listed_lsn < self.safe_lsn).then_some(self.listed_lsn)
+    }
+
     /// The LSN up to which commits are acknowledged at `remote_write`. It never decreases or is below the safe LSN.
     pub fn remote_write_lsn(&self) -> Lsn {
         self.remote_write_lsn
@@ -306,6 +315,7 @@ impl SyncManager {
         };
         let AckedPositions { writes, flushes, applies } = self.standbys.positions();
         let (written, flushed, applied) = (under_all(writes), under_all(flushes), under_all(applies));
+        self.listed_lsn = flushed;
         self.safe_lsn = self.safe_lsn.max(flushed);
         // Safe WAL is also written, and only safe WAL can be applied, whatever the acknowledgements claim.
         self.remote_write_lsn = self.remote_write_lsn.max(written).max(self.safe_lsn);

@@ -105,12 +105,13 @@ fn a_large_commit_crosses_thin_links() {
 
 #[test]
 fn a_primary_whose_large_packets_are_lost_is_replaced() {
-    play(Scene::BlackHole { has_flapping_node: false });
+    play(Scene::BlackHole { nodes: 3, has_flapping_node: false });
 }
 
 #[test]
 fn a_node_that_comes_and_goes_postpones_no_failover() {
-    play(Scene::BlackHole { has_flapping_node: true });
+    play(Scene::BlackHole { nodes: 3, has_flapping_node: true });
+    play(Scene::BlackHole { nodes: 5, has_flapping_node: true });
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! A primary from which too few standbys stream.
 
 use super::*;
+use crate::failover::tolerance::{Shortage, shortage, tolerance};
 use crate::sync::{AckPosition, ConnectionId, SyncManager};
 
 #[test]
@@ -139,6 +140,34 @@ fn standbys_that_connect_and_receive_nothing_get_another_primary() {
 }
 
 #[test]
+fn a_standby_that_comes_and_goes_gets_its_time_once_in_each_lack() {
+    let state = waiting_for_standbys().state;
+    let elects =
+        |nodes: &Assessment| matches!(plan(&state, nodes, NOW_MS, 0).command, Some(Command::BeginElection { .. }));
+    let flaps = |second| waiting_for_standbys().seen(2, |n2| n2.refused = second % 3 == 0);
+    assert_eq!(minute(flaps).iter().position(elects), Some(4));
+
+    let without_lack = |second| flaps(second).report(1, |n1| n1.health.without_standbys = None);
+    assert!(!minute(without_lack).iter().any(|nodes| nodes.is_ready_standby(id(2))));
+}
+
+#[test]
+fn a_starving_standby_cannot_stand_in_for_another_one() {
+    let starves = |second| {
+        let world = behind(Some(0)).report(3, |n3| n3.wal.received_bytes = Some(second));
+        let streams = |standby: &mut NodeReport| standby.stream_state = StreamState::Streaming;
+        world.report(1, |n1| n1.health.without_standbys = None).report(2, streams).report(3, streams)
+    };
+    let state = starves(0).state;
+    let nodes = minute(starves);
+
+    let without_n3 = |nodes| shortage(&state, nodes, &ids(&[1, 2]));
+    assert_eq!(without_n3(&nodes[0]), None);
+    assert_eq!(without_n3(&nodes[59]), Some(Shortage::Standbys { running: 0, needed: 1 }));
+    assert_eq!([0, 59].map(|second| tolerance(&state, &nodes[second]).for_writes), [1, 0]);
+}
+
+#[test]
 fn each_standby_starves_by_itself() {
     let starves = |at: fn(u64) -> World| minute(at).iter().position(|nodes| nodes.starves(id(2)));
     assert_eq!(starves(|second| behind(Some(0)).report(3, |n3| n3.wal.received_bytes = Some(second))), Some(5));
@@ -181,6 +210,20 @@ fn a_node_is_cut_off_after_longer_than_a_failover_and_until_its_first_contact() 
         let cut_off: Vec<usize> = (0..60).filter(|second| nodes[*second].is_cut_off()).collect();
         assert_eq!(cut_off, [0, 25, 26]);
     }
+}
+
+#[test]
+fn the_sync_list_is_behind_until_it_has_the_safe_lsn() {
+    let end = Lsn::new(500);
+    let mut manager = SyncManager::new(id(1), TimelineId::FIRST, end, &waiting_for_standbys().state);
+    manager.handle_local_flush(end);
+    manager.handle_connected(ConnectionId::new(2), id(2), Incarnation::new(1), 0);
+
+    let behind = [400, 500].map(Lsn::new).map(|lsn| {
+        manager.handle_ack(ConnectionId::new(2), AckPosition { write: lsn, flush: lsn, apply: lsn });
+        manager.list_behind_at()
+    });
+    assert_eq!(behind, [Some(Lsn::new(400)), None]);
 }
 
 #[test]
