@@ -88,11 +88,15 @@ fn requested_text(to: Option<&NodeName>) -> String {
 }
 
 /// Hands the role over before this server stops, if it is the primary and another node can take over.
-pub async fn hand_over(node: &Arc<NodeHandles>) {
+///
+/// Returns the timeline if that took long. A second call does not try the timeline `given_up` again, which would double the pause.
+pub async fn hand_over(node: &Arc<NodeHandles>, given_up: Option<TimelineId>) -> Option<TimelineId> {
     let view = node.view.get();
-    if view.primary_of.is_none() || view.cluster.members.len() < 2 {
-        return;
+    if view.primary_of.is_none() || view.primary_of == given_up || view.cluster.members.len() < 2 {
+        return None;
     }
+
+    let began = Instant::now();
     let why = format!("primary {} is being stopped", view.cluster.name_of(view.me));
     let permit = Door::of(node).server(ASKED);
     let handing_over = async { switch_over(Arc::clone(node), permit, None, None, why).await?.elected.check() };
@@ -107,6 +111,7 @@ pub async fn hand_over(node: &Arc<NodeHandles>) {
         },
         true = is_alone => tracing::info!("stopping without a successor, because too few voters run"),
     }
+    view.primary_of.filter(|_| began.elapsed() >= exchange_max(&view))
 }
 
 /// The result of a switchover.

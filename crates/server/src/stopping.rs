@@ -78,7 +78,7 @@ async fn prepare(
     signal: CancellationToken,
 ) {
     let mut orders = node.stop_order.subscribe();
-    hand_over(node).await;
+    let given_up = hand_over(node, None).await;
     if mode == StopMode::Smart {
         health.stopping().await;
         clients.all.stop.cancel();
@@ -94,7 +94,7 @@ async fn prepare(
     node.archiver.stop.cancel();
     node.archiver.ended.cancelled().await;
     // Another node may have failed meanwhile.
-    hand_over(node).await;
+    hand_over(node, given_up).await;
     if let Some(hooks) = hooks {
         hooks.end().await;
     }
