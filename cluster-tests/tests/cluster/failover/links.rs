@@ -42,7 +42,7 @@ async fn is_serving(cluster: &Cluster, node: &str, service: &str) -> Result<bool
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn a_primary_that_is_cut_off_says_so_and_refuses_writes() -> Result<()> {
+async fn a_node_that_is_cut_off_says_so_and_refuses_writes() -> Result<()> {
     let (cluster, primary, standbys) = start("preferred", "1s").await?;
     let becomes = async |node: &str, wanted: bool| {
         until("kv.connected", async || Ok((is_serving(&cluster, node, "kv.connected").await? == wanted).then_some(())))
@@ -57,12 +57,19 @@ async fn a_primary_that_is_cut_off_says_so_and_refuses_writes() -> Result<()> {
     let answer =
         cluster.client(&primary, WAIT_MAX).forwarded().commit(put_request(random_request_id(), b"k", b"v")).await;
     expect_refusal("a write", answer, Reason::NotConfirmed)?;
-    for standby in standbys {
+    for standby in &standbys {
         becomes(standby, true).await?;
     }
 
     cluster.network().heal(&cut)?;
-    becomes(&primary, true).await
+    becomes(&primary, true).await?;
+
+    // The former primary is a standby now. It sends nothing, so the outcome of the write is known.
+    cluster.network().apply(&cut)?;
+    becomes(&primary, false).await?;
+    let client = cluster.client(&primary, std::time::Duration::from_secs(3)).forwarded();
+    let answer = client.commit(put_request(random_request_id(), b"k", b"v")).await;
+    expect_refusal("a write", answer, Reason::NotPrimary).map(drop)
 }
 
 mod long {

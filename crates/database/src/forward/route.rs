@@ -38,7 +38,7 @@ impl Forwarding {
 pub(super) enum Route {
     /// The request is not forwarded, or this node is not a member.
     Off,
-    /// No node has opened the present timeline.
+    /// No node has opened the present timeline, or this node has long been cut off from the one that has.
     None,
     /// This node is the primary of the timeline.
     Here(TimelineId),
@@ -51,7 +51,9 @@ impl Route {
             return Self::Off;
         }
 
-        match (view.primary_of, view.open_primary()) {
+        // An attempt would only make the outcome of a write unknown.
+        let may_answer = |primary: &NodeId| !view.health.is_cut_off() || view.health.runs(*primary);
+        match (view.primary_of, view.open_primary().filter(may_answer)) {
             (Some(timeline), _) => Self::Here(timeline),
             (None, Some(id)) if id != view.me => Self::Primary(Primary { id, cluster: Arc::clone(&view.cluster) }),
             (None, _) => Self::None,
