@@ -98,3 +98,20 @@ def test_an_outage_in_a_rerun_is_no_conflict(db, deadlines, timeout, error):
 def test_a_wait_for_a_lock_ends_without_an_error(deadlines):
     with Client(timeout=1000) as db, db.lock("door", ttl=5000):
         assert not db.lock("door", ttl=5000).acquire(blocking_timeout=350)
+
+
+def test_a_message_that_was_cut_off_gets_twice_the_time(monkeypatch):
+    clock = SimpleNamespace(now=0)
+    monkeypatch.setattr(_streams, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    limits = []
+
+    async def read(deadline):
+        limits.append(deadline - clock.now)
+        clock.now = deadline
+        raise errors.Unavailable("no answer")
+
+    feed = _streams.Scan(None, None, 50, False)
+    for _ in range(5):
+        with pytest.raises(errors.Unavailable):
+            asyncio.run(feed._read(SimpleNamespace(read=read), float("inf")))
+    assert limits == [50, 100, 200, 300, 300]

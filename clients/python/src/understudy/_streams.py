@@ -25,6 +25,8 @@ PAUSE_MIN = 0.01
 PAUSE_MAX = 1.0
 SILENCE_MIN = 4.0
 """A stream may be silent for this long even if the timeout is shorter, because progress comes only once a second."""
+SILENCE_MAX = 300.0
+"""The largest message crosses a link of 1 Mbit/s in less time."""
 
 
 class Feed(ABC, Generic[T]):
@@ -37,6 +39,7 @@ class Feed(ABC, Generic[T]):
         self._session = session
         self._request = request
         self._timeout = timeout
+        self._silence_max = max(timeout, SILENCE_MIN)
         self._needs_primary = needs_primary
         self._stream: Stream | None = None
         self._items: deque[T] = deque()
@@ -86,8 +89,9 @@ class Feed(ABC, Generic[T]):
             pause = min(pause * 2, PAUSE_MAX)
 
     async def _read(self, stream: Stream, until: float) -> None:
+        silent_at = time.monotonic() + self._silence_max
         try:
-            message = await stream.read(min(until, time.monotonic() + max(self._timeout, SILENCE_MIN)))
+            message = await stream.read(min(until, silent_at))
             if message is not None:
                 self._take(message)
             elif self._is_endless:
@@ -97,7 +101,12 @@ class Feed(ABC, Generic[T]):
                 self._disconnect()
         except BaseException:
             self._disconnect()
+            # A large message may have been on its way over a thin link, and would be cut off again.
+            if time.monotonic() >= silent_at:
+                self._silence_max = min(2 * self._silence_max, max(self._timeout, SILENCE_MAX))
             raise
+        if self._items:
+            self._silence_max = max(self._timeout, SILENCE_MIN)
 
     def _disconnect(self) -> None:
         stream = self._stream

@@ -23,7 +23,8 @@ _OPTIONS = [
     # Pings find a dead connection if no other node can tell, as behind a load balancer.
     ("grpc.keepalive_time_ms", 2000),
     ("grpc.keepalive_timeout_ms", 5000),
-    ("grpc.http2.ping_timeout_ms", 5000),
+    # Any byte ends that wait. The answer itself comes behind all earlier messages, which takes long on a thin link.
+    ("grpc.http2.ping_timeout_ms", 300_000),
     ("grpc.http2.max_pings_without_data", 0),
 ]
 
