@@ -160,7 +160,9 @@ impl RangeRead<'_> {
         let mut shutdown_requested = engine.shutdown_requested();
         let slot = tokio::select! {
             biased;
-            slot = database.scans.slot(&database.reads, deadline) => slot?,
+            slot = database.scans.slot(&database.reads, deadline) => {
+                slot.inspect_err(|refusal| database.etcd_refusals().note(refusal))?
+            }
             _ = shutdown_requested.wait_for(|is_requested| *is_requested) => return Err(given_up(self.operation)),
         };
 

@@ -261,9 +261,10 @@ impl Output {
 
     /// Waits until the caller has taken the last pages, which hold room until then.
     async fn finish(self) {
-        let emptied = tokio::time::timeout(self.idle_max, self.pages.reserve_many(PAGES_QUEUED_MAX));
-        if emptied.await.is_err() {
-            self.expire();
+        for taken in 1..=PAGES_QUEUED_MAX {
+            if tokio::time::timeout(self.idle_max, self.pages.reserve_many(taken)).await.is_err() {
+                return self.expire();
+            }
         }
     }
 

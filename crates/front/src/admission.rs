@@ -29,7 +29,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use understudy_api::error::RpcError;
 use understudy_api::forwarding::NO_FORWARD_HEADER;
-use understudy_database::activity::Activity;
+use understudy_database::activity::{Activity, CallKind};
 use understudy_database::forward::Forwarding;
 use understudy_net::listen::ConnectionInfo;
 use understudy_rules::access::Caller;
@@ -128,6 +128,10 @@ pub struct Admission {
     shared: Arc<Shared>,
 }
 
+/// Among the extensions of a response to a unary call that is still being read while it is sent. It lasts as a stream does.
+#[derive(Clone)]
+pub struct StreamedAnswer;
+
 impl Admission {
     pub fn new(via: Via, port: impl Port, services: Services, shared: &Arc<Shared>) -> Arc<Self> {
         Arc::new(Self { via, port: Box::new(port), services, shared: Arc::clone(shared) })
@@ -151,9 +155,10 @@ impl Admission {
             let response = span.around(tracked.drive(pin!(this.admit(method, &mut request, &mut running)))).await;
             let mut response = response.unwrap_or_else(Status::into_http);
             this.count(method, &response);
-            span::end(span, method, &mut response);
+            let streams = method.streams_answers || response.extensions().get::<StreamedAnswer>().is_some();
+            span::end(span, streams && method.duration != CallKind::Endless, &mut response);
 
-            let lasts = method.streams_answers && this.via.api().is_some();
+            let lasts = streams && this.via.api().is_some();
             Ok(if lasts { response.map(|body| running.with_body(body, tracked)) } else { response })
         })
     }

@@ -71,6 +71,29 @@ async fn the_scan_of_a_client_that_does_not_read_expires() {
     assert!(pages.next().await.is_none());
 }
 
+#[tokio::test(start_paused = true)]
+async fn each_of_the_last_pages_has_its_own_time() {
+    let node = Node::primary();
+    let position = node.engine.visible().get();
+    let page = Page { entries: Vec::new(), position, token: node.reads.token(position) };
+
+    let (pages, queued) = mpsc::channel(PAGES_QUEUED_MAX);
+    let queued = Arc::new(Mutex::new(queued));
+    let output = Output { pages, queued: Arc::downgrade(&queued), idle_max: IDLE_MAX };
+    for _ in 0..PAGES_QUEUED_MAX {
+        assert!(output.send(Ok((page.clone(), None))).await);
+    }
+
+    let mut finished = std::pin::pin!(output.finish());
+    for _ in 0..PAGES_QUEUED_MAX {
+        assert!(futures::poll!(&mut finished).is_pending());
+        tokio::time::advance(IDLE_MAX * 2 / 3).await;
+        assert!(futures::poll!(&mut finished).is_pending());
+        assert!(queued.lock().try_recv().unwrap().is_ok());
+    }
+    finished.await;
+}
+
 #[tokio::test]
 async fn a_dropped_scan_frees_its_slot() {
     let (node, scans) = (node_with_data().await, scans());

@@ -16,6 +16,7 @@ use tonic::body::Body;
 use tonic::{Response, Status};
 use understudy_api::error::RpcError;
 use understudy_etcd_api::etcdserverpb::RangeResponse;
+use understudy_front::admission::StreamedAnswer;
 use understudy_front::frames::trailers;
 use understudy_front::services::Handler;
 
@@ -84,6 +85,7 @@ impl LargeAnswer {
     pub(super) fn into_response(self) -> Response<RangeResponse> {
         let mut response = Response::new(RangeResponse::default());
         response.extensions_mut().insert(Replacement(Arc::new(Mutex::new(Body::new(self)))));
+        response.extensions_mut().insert(StreamedAnswer);
         response
     }
 

@@ -8,7 +8,6 @@ use http::{HeaderMap, HeaderValue, Response};
 use hyper::body::{Body as HttpBody, Frame};
 use tonic::body::Body;
 use tonic::{Code, Status};
-use understudy_database::activity::CallKind;
 use understudy_telemetry::Telemetry;
 use understudy_telemetry::calls::CallSpan;
 
@@ -30,13 +29,13 @@ pub(super) fn begin(telemetry: &Telemetry, method: &Method, headers: &mut Header
 }
 
 /// The span of a stream ends with it. That of an endless one ends now, because only spans that have ended are exported.
-pub(super) fn end(mut span: CallSpan, method: &Method, response: &mut Response<Body>) {
+pub(super) fn end(mut span: CallSpan, is_finite_stream: bool, response: &mut Response<Body>) {
     if !span.is_sampled() {
         return;
     }
 
     match code_in(response.headers()) {
-        None if method.streams_answers && method.duration != CallKind::Endless => {
+        None if is_finite_stream => {
             let inner = std::mem::take(response.body_mut());
             *response.body_mut() = Body::new(TracedBody { inner, span });
         }
