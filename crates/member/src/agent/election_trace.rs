@@ -38,6 +38,7 @@ pub(super) struct ElectionTrace {
     follow: Option<Span>,
     /// The last timeline that has got such a span.
     followed: TimelineId,
+    has_sealed: bool,
     /// The beginning of the root, should this node win.
     began: Option<Instant>,
     /// The last timeline whose root this process has made.
@@ -81,6 +82,9 @@ impl Agent {
         }
 
         let id = ElectionTraceId::new(cluster.system_id, timeline);
+        // A process that starts with WAL of the timeline has followed before.
+        let is_new =
+            self.trace.has_sealed || self.storage.engine().is_none_or(|engine| engine.wal().end().timeline < timeline);
         let trace = &mut self.trace;
         match action {
             NodeAction::Seal { .. } => {
@@ -88,6 +92,7 @@ impl Agent {
                 trace.action = Some(election_span!(id, "seal", understudy.reason = reason));
                 // A process that starts during an election sees no beginning.
                 trace.began.get_or_insert_with(Instant::now);
+                trace.has_sealed = true;
             }
             NodeAction::Fetch { source, until, .. } if trace.may_repeat() => {
                 let source = cluster.name_of(*source);
@@ -95,7 +100,7 @@ impl Agent {
             }
             NodeAction::Rejoin { .. } => trace.action = Some(election_span!(id, "rejoin")),
             NodeAction::Open { .. } => trace.action = Some(election_span!(id, "open")),
-            NodeAction::Follow { .. } if trace.followed < timeline => {
+            NodeAction::Follow { .. } if trace.followed < timeline && is_new => {
                 trace.followed = timeline;
                 trace.follow = Some(election_span!(id, "follow"));
             }
