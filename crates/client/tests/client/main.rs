@@ -1,5 +1,6 @@
 //! The client against fake servers.
 
+mod admin;
 mod calls;
 mod deadlines;
 mod fake;

@@ -5,6 +5,7 @@
 
 mod changes;
 mod leases;
+pub mod script;
 pub mod sites;
 mod slots;
 pub mod users;
@@ -20,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio_stream::wrappers::TcpListenerStream;
+use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use understudy_api::convert;
 use understudy_api::error::RpcError;
@@ -62,6 +64,7 @@ struct World {
     /// The nodes know nothing that came with cluster version 8.
     is_old: bool,
     site: sites::Site,
+    scripted: script::Scripted,
 }
 
 #[derive(Default)]
@@ -162,15 +165,19 @@ struct Node {
 }
 
 impl Cluster {
-    /// Starts `count` nodes. `primary` has opened timeline 1.
+    /// Starts `count` nodes, in the order of their addresses. `primary` has opened timeline 1.
     pub fn start(count: usize, primary: Option<usize>) -> Self {
         let world = Arc::new(Mutex::new(World { primary, timeline: 1, lsn: 1 << 24, ..World::default() }));
         let (status_request_sender, status_requests) = watch::channel(0);
         let mut cluster =
             Self { world, users: Arc::default(), runtimes: Vec::new(), status_requests, status_request_sender };
-        for me in 0..count {
+
+        let listen = |_| {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-            let address = listener.local_addr().expect("an address").to_string();
+            (listener.local_addr().expect("an address").to_string(), listener)
+        };
+        let listeners: BTreeMap<_, _> = (0..count).map(listen).collect();
+        for (me, (address, listener)) in listeners.into_iter().enumerate() {
             {
                 let mut world = cluster.lock();
                 world.nodes.push(NodeState::default());
@@ -188,16 +195,17 @@ impl Cluster {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
         let node = || Node { me, world: Arc::clone(&self.world), status_requests: self.status_request_sender.clone() };
         let users = users::Users { me, state: Arc::clone(&self.users) };
-        let server = tonic::transport::Server::builder()
-            .max_concurrent_streams(CONNECTION_REQUESTS_MAX)
+        let services = Routes::default()
             .add_service(leases_server::LeasesServer::with_interceptor(node(), users.clone()))
             .add_service(slots_server::SlotsServer::with_interceptor(node(), users.clone()))
             .add_service(kv_server::KvServer::with_interceptor(node(), users.clone()))
             .add_service(cluster_server::ClusterServer::with_interceptor(node(), users.clone()))
             .add_service(access_server::AccessServer::new(users));
+        let port = script::Port { me, world: Arc::clone(&self.world), services: services.prepare() };
+        let server = tonic::transport::Server::builder().max_concurrent_streams(CONNECTION_REQUESTS_MAX);
         runtime.spawn(async move {
             let listener = tokio::net::TcpListener::from_std(listener).expect("a listener");
-            server.serve_with_incoming(TcpListenerStream::new(listener)).await.expect("a server");
+            server.serve_with_incoming(port, TcpListenerStream::new(listener)).await.expect("a server");
         });
         runtime
     }
@@ -776,7 +784,7 @@ impl cluster_server::Cluster for Node {
             ..v1::MemberStatus::default()
         };
         let foreign = world.nodes[self.me].foreign;
-        Ok(Response::new(v1::StatusResponse {
+        let status = v1::StatusResponse {
             system_id: format!("{:016x}", if foreign { 0xbb } else { 0xaa + world.site.moves }),
             fenced: if world.site.is_fenced { sites::DEMOTED } else { "" }.to_owned(),
             succeeds: (0..world.site.moves).map(|moves| format!("{:016x}", 0xaa + moves)).collect(),
@@ -795,7 +803,8 @@ impl cluster_server::Cluster for Node {
                 .collect(),
             answered_by: world.names[self.me].0.clone(),
             ..v1::StatusResponse::default()
-        }))
+        };
+        world.scripted_status(self.me, status).map(Response::new)
     }
 
     async fn history(&self, _: Request<v1::HistoryRequest>) -> Result<Response<v1::HistoryResponse>, Status> {
