@@ -46,10 +46,9 @@ fn only_the_settings_of_the_first_cluster_version_need_no_feature() {
     assert_eq!(first, 18, "a new setting needs a feature");
 }
 
-#[test]
-fn every_field_has_a_row() {
-    // Changing every setting through the table changes every field.
-    let other = |setting: &Setting| match setting.kind {
+/// A valid value that differs from the default of a new cluster.
+fn other_value(setting: &Setting) -> String {
+    match setting.kind {
         Kind::StandbyNames => "FIRST 1 (b)".to_owned(),
         Kind::Choice { words, .. } => {
             words.iter().find(|word| **word != setting.default()).expect("two words").to_string()
@@ -58,18 +57,58 @@ fn every_field_has_a_row() {
         Kind::Time(number) => format_ms(number.max),
         Kind::Size(number) => format_bytes(number.max),
         Kind::Count(number) => number.max.to_string(),
+    }
+}
+
+fn stored(settings: &Settings) -> serde_json::Map<String, serde_json::Value> {
+    serde_json::to_value(settings).expect("json").as_object().expect("an object").clone()
+}
+
+/// The name under which Raft stores the setting.
+fn stored_name(setting: &Setting) -> String {
+    let mut settings = Settings::of_new_cluster();
+    let before = stored(&settings);
+    setting.set(&mut settings, &other_value(setting)).expect("in bounds");
+
+    let mut changed = stored(&settings);
+    changed.retain(|field, value| before[field] != *value);
+    assert_eq!(changed.len(), 1, "{} must change one field", setting.name);
+    changed.keys().next().expect("one field").clone()
+}
+
+#[test]
+fn each_field_is_stored_in_the_order_of_the_table() {
+    let settings = Settings::default();
+    let values = stored(&settings);
+    let fields = SETTINGS.iter().map(stored_name).map(|name| format!("\"{name}\":{}", values[&name]));
+
+    let expected = format!("{{{}}}", fields.collect::<Vec<_>>().join(","));
+    assert_eq!(serde_json::to_string(&settings).expect("json"), expected);
+}
+
+#[test]
+fn recorded_settings_keep_their_order_stored_form_defaults_and_bounds() {
+    let of_old_log = stored(&serde_json::from_str("{}").expect("a log that is older than every setting"));
+    let of_new_cluster = stored(&Settings::of_new_cluster());
+    let describe = |setting: &Setting| {
+        let field = stored_name(setting);
+        let columns = [
+            setting.name.to_owned(),
+            field.clone(),
+            of_old_log[&field].to_string(),
+            of_new_cluster[&field].to_string(),
+            setting.feature.map_or_else(|| "-".to_owned(), |feature| format!("{feature:?}")),
+            setting.takes.as_str().to_owned(),
+            setting.unit().to_owned(),
+            setting.bounds(),
+        ];
+        columns.join(" | ")
     };
-    let mut settings = Settings::default();
-    for setting in &SETTINGS {
-        setting.set(&mut settings, &other(setting)).expect("in bounds");
-    }
-    let of =
-        |settings: &Settings| serde_json::to_value(settings).expect("json").as_object().expect("an object").clone();
-    let (before, after) = (of(&Settings::of_new_cluster()), of(&settings));
-    assert_eq!(before.len(), SETTINGS.len());
-    for (field, value) in &before {
-        assert_ne!(after.get(field), Some(value), "{field} has no row in the table");
-    }
+
+    let recorded: Vec<&str> = include_str!("recorded.txt").lines().filter(|line| !line.starts_with('#')).collect();
+    let is_recorded = |setting: &&Setting| recorded.iter().any(|line| line.split(' ').next() == Some(setting.name));
+    let actual: Vec<String> = SETTINGS.iter().filter(is_recorded).map(describe).collect();
+    assert_eq!(actual.join("\n"), recorded.join("\n"));
 }
 
 #[test]
