@@ -25,7 +25,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Action, PerWrite};
 use understudy_member::trace;
 use understudy_rules::access::Caller;
-use understudy_types::{Lsn, TimelineId, WatchExt};
+use understudy_types::{Backoff, Lsn, TimelineId, WatchExt};
 
 use self::attempts::Attempts;
 use self::route::Route;
@@ -35,9 +35,11 @@ use crate::Database;
 use crate::activity::{Stage, stage};
 use crate::write::{Grouping, WriteRequest, WriteResults};
 
-/// The pause after a failed attempt. It doubles each time, and ends early when the route changes.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// The pauses after failed attempts. A pause ends early when the route changes.
+const BACKOFF: Backoff = Backoff::from_millis(10, 250);
+/// The bounds of the time that is left for an attempt before the deadline.
+const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(10);
+const ATTEMPT_TIME_MAX: Duration = Duration::from_millis(250);
 const OPERATION: &str = "the request";
 
 /// Who sends a request, and how far it may go.
@@ -209,7 +211,7 @@ impl Database {
         let _stage = stage(Stage::Forward);
         let forwarder = &*self.forwarder;
         let refusal = || self.view().refusal(OPERATION);
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF;
         let mut waiting = None;
         let mut stopped = pin!(forwarder.stopped());
 
@@ -246,8 +248,7 @@ impl Database {
             let mut until = deadline;
             if route != Route::None {
                 forwarder.transport.note_retry();
-                until = next_attempt(Instant::now() + pause, began.elapsed(), deadline);
-                pause = PAUSE_MAX.min(2 * pause);
+                until = next_attempt(Instant::now() + backoff.next_pause(), began.elapsed(), deadline);
             }
             tokio::select! {
                 () = forwarder.wait_for_route(forwarding, |present| present != route) => {}
@@ -269,7 +270,7 @@ impl Database {
 /// Returns `planned`, or the deadline if an attempt would hardly end before it. An attempt that is cut short has an unknown outcome,
 /// which would replace the reason of the earlier ones.
 fn next_attempt(planned: Instant, last_took: Duration, deadline: Instant) -> Instant {
-    let needed = (2 * last_took).clamp(PAUSE_MIN, PAUSE_MAX);
+    let needed = (2 * last_took).clamp(ATTEMPT_TIME_MIN, ATTEMPT_TIME_MAX);
     if planned + needed < deadline { planned } else { deadline }
 }
 

@@ -10,7 +10,7 @@ use understudy_client::Client;
 use understudy_engine::{Cursor, FirstCopy, Progress, Subscription, Tally};
 use understudy_types::{Position, ReplicationName, SystemId, WatchExt};
 
-use crate::trouble::Backoff;
+use crate::trouble::Pauses;
 use crate::wire;
 
 /// Beyond this, a new goal replaces the last one, and the staleness appears higher than it is.
@@ -59,7 +59,7 @@ pub struct Live {
     goals: VecDeque<(Instant, Position)>,
     /// Why the worker waits.
     pub problem: Option<String>,
-    pub(crate) backoff: Backoff,
+    pub(crate) pauses: Pauses,
     pub source: Option<Client>,
 }
 
@@ -93,7 +93,7 @@ impl Workers {
             Some(worker)
                 if worker.subscription.id == subscription.id && worker.subscription.resync == subscription.resync =>
             {
-                Live { problem: None, backoff: Backoff::default(), source: None, ..worker.live.get() }
+                Live { problem: None, pauses: Pauses::default(), source: None, ..worker.live.get() }
             }
             Some(_) | None => Live::default(),
         }

@@ -6,14 +6,14 @@ use understudy_api::convert::escape;
 use understudy_api::error::{Reason, RpcError};
 use understudy_client::CallError;
 use understudy_engine::Connection;
+use understudy_types::Backoff;
 use understudy_types::text::{bytes_text, cut, one_line};
 
 /// Of the text that a source sends.
 const CAUSE_CHARS_MAX: usize = 400;
-/// The first and the longest pause before the next attempt.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
+const BACKOFF: Backoff = Backoff::from_millis(10, 2_000);
 /// Each attempt may cost the source a check of the password, and a line in its audit log.
-const PAUSES_AFTER_REFUSAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const BACKOFF_AFTER_REFUSAL: Backoff = Backoff::from_millis(1_000, 30_000);
 const LOST_WRITES: &str = "a one-way resync also undoes the lost writes here, unless it has `--lost-writes keep`";
 
 /// Why an attempt has ended. The texts are one line, and contain no key.
@@ -105,23 +105,26 @@ impl Trouble {
     }
 }
 
-/// The attempts that have failed since the last success.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Backoff {
-    refusals: u32,
-    others: u32,
+/// The pauses since the last success. Refusals have their own, longer ones.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Pauses {
+    refusals: Backoff,
+    others: Backoff,
 }
 
-impl Backoff {
+impl Default for Pauses {
+    fn default() -> Self {
+        Self { refusals: BACKOFF_AFTER_REFUSAL, others: BACKOFF }
+    }
+}
+
+impl Pauses {
     /// Counts a failed attempt, and returns the pause before the next one.
     pub fn after(&mut self, trouble: &Trouble) -> Duration {
-        let (count, (first, longest)) = match trouble {
-            Trouble::Refused(_) => (&mut self.refusals, PAUSES_AFTER_REFUSAL),
-            Trouble::Overtaken | Trouble::Passing(_) | Trouble::Lasting(_) => (&mut self.others, PAUSES),
-        };
-        let pause = first.saturating_mul(2_u32.saturating_pow(*count)).min(longest);
-        *count = count.saturating_add(1);
-        pause
+        match trouble {
+            Trouble::Refused(_) => self.refusals.next_pause(),
+            Trouble::Overtaken | Trouble::Passing(_) | Trouble::Lasting(_) => self.others.next_pause(),
+        }
     }
 }
 
@@ -169,10 +172,10 @@ mod tests {
     #[test]
     fn pauses_grow_up_to_a_bound_and_spare_the_logins() {
         let away = Trouble::of_source(&CallError::Unavailable { why: String::new() }, &Connection::default());
-        let mut backoff = Backoff::default();
-        let pauses: Vec<u128> = (0..100).map(|_| backoff.after(&away).as_millis()).collect();
+        let mut state = Pauses::default();
+        let pauses: Vec<u128> = (0..100).map(|_| state.after(&away).as_millis()).collect();
         assert_eq!([pauses[0], pauses[1], pauses[99]], [10, 20, 2_000]);
-        let pauses: Vec<u64> = (0..7).map(|_| backoff.after(&of(Reason::Unauthenticated)).as_secs()).collect();
+        let pauses: Vec<u64> = (0..7).map(|_| state.after(&of(Reason::Unauthenticated)).as_secs()).collect();
         assert_eq!(pauses, [1, 2, 4, 8, 16, 30, 30]);
     }
 }

@@ -20,7 +20,7 @@ use understudy_types::{Position, WatchExt};
 
 use crate::live::{Live, Worker, later};
 use crate::pipeline::{Applied, Arrival, Page, Pipeline};
-use crate::trouble::{Backoff, Trouble};
+use crate::trouble::{Pauses, Trouble};
 use crate::{Subscriber, source, wire};
 
 /// Between two confirmations, and between two reads of the counters.
@@ -51,7 +51,7 @@ impl Task {
             }
             let mut pause = Duration::ZERO;
             live.send_modify(|live| {
-                pause = live.backoff.after(&trouble);
+                pause = live.pauses.after(&trouble);
                 self.note_trouble(live, trouble);
             });
             tokio::select! {
@@ -221,7 +221,7 @@ impl Task {
         self.worker.live.send_modify(|live| {
             live.note_applied(cursor, position);
             if is_success {
-                live.backoff = Backoff::default();
+                live.pauses = Pauses::default();
                 if live.problem.take().is_some() {
                     tracing::info!(subscription = %self.worker.name, "a subscription continues");
                 }

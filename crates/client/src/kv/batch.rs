@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use understudy_api::error::RpcError;
 use understudy_api::v1;
-use understudy_types::{Position, RequestId, limits};
+use understudy_types::{Backoff, Position, RequestId, limits};
 
 use crate::client::{Client, with_timeout};
 use crate::error::ClientError;
@@ -23,9 +23,8 @@ use crate::transport::link::Link;
 use crate::transport::nodes::kv;
 use crate::transport::route::{Failure, RESEND_TIME};
 
-/// The pause before unsettled commits are sent again. It grows by half each time.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The pauses before unsettled commits are sent again.
+const BACKOFF: Backoff = Backoff::from_millis(10, 500).growing_by_half();
 
 type Outcome = Result<CommitOutcome, ClientError>;
 
@@ -122,7 +121,7 @@ impl Client {
             // An earlier call may have made them.
             deadline = deadline.min(Instant::now() + RESEND_TIME);
         }
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF;
         while !open.is_empty() {
             let sent = Arc::new(OnceLock::new());
             let (settled, again) = self.attempt(open, deadline, &sent).await;
@@ -133,14 +132,14 @@ impl Client {
             if let Some(sent) = sent.get().filter(|_| open.iter().any(|commit| commit.maybe_applied)) {
                 deadline = deadline.min(*sent + RESEND_TIME);
             }
-            pause = open.iter().map(|commit| commit.retry_after).fold(pause, Duration::max);
+
+            let pause = open.iter().map(|commit| commit.retry_after).fold(backoff.next_pause(), Duration::max);
             if !open.is_empty() && Instant::now() + pause >= deadline {
                 for (index, outcome) in open.drain(..).map(|commit| commit.give_up(None)) {
                     outcomes[index] = Some(outcome);
                 }
             } else if !open.is_empty() {
                 sleep(pause).await;
-                pause = (pause * 3 / 2).min(PAUSE_MAX);
             }
         }
         Ok(outcomes.into_iter().flatten().collect())

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use understudy_api::error::Reason;
-use understudy_types::{DurabilityLevel, LeaseId, Position, SessionToken};
+use understudy_types::{Backoff, DurabilityLevel, LeaseId, Position, SessionToken};
 
 use crate::client::{Client, Versioned};
 use crate::error::ClientError;
@@ -21,9 +21,8 @@ use crate::kv::scan::Scan;
 use crate::kv::txn::{Compare, PutStep, Relation, Step, StepResult, Txn};
 use crate::transport::call::random_bytes;
 
-/// The pause after a conflict is a random part of a time that begins here and doubles with each conflict.
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// The pause after a conflict is a random part of the pause of this backoff.
+const BACKOFF: Backoff = Backoff::from_millis(2, 250);
 
 /// The options of [`Client::transact_with`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -291,7 +290,8 @@ impl Client {
         body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     ) -> Result<Transacted<T>, E> {
         let (began, deadline) = (Instant::now(), options.deadline.unwrap_or(self.options().deadline));
-        let (mut runs, mut pause_max) = (0_u32, PAUSE_MIN);
+        let mut runs = 0_u32;
+        let mut backoff = BACKOFF;
         loop {
             runs = runs.saturating_add(1);
             let mut transaction = Transaction::new(self.clone(), options.token);
@@ -299,14 +299,14 @@ impl Client {
             if let Some((position, token)) = transaction.commit(options).await? {
                 return Ok(Transacted { value, position, token, runs });
             }
-            let pause = pause_max * u32::from(u16::from_le_bytes(random_bytes())) / u32::from(u16::MAX);
+
+            let pause = backoff.next_pause() * u32::from(u16::from_le_bytes(random_bytes())) / u32::from(u16::MAX);
             if began.elapsed() + pause >= deadline {
                 let why =
                     format!("others changed what the transaction read, in {runs} runs; read less, or allow more time");
                 return Err(not_committed(why).into());
             }
             sleep(pause).await;
-            pause_max = (pause_max * 2).min(PAUSE_MAX);
         }
     }
 }

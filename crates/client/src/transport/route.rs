@@ -14,19 +14,19 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
 use understudy_api::error::RpcError;
-use understudy_types::{Position, WatchReceiverExt};
+use understudy_types::{Backoff, Position, WatchReceiverExt};
 
 use crate::transport::call::Attempt;
 use crate::transport::classify::{Failed, Next, classify, is_fenced, timed_out};
 use crate::transport::link::Link;
 use crate::transport::locate::{Locator, Primary, View};
 
-/// The pause after a refusal that named no other node. It grows by half each time.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// The pauses after refusals that name no other node.
+const BACKOFF: Backoff = Backoff::from_millis(10, PAUSE_MS_MAX).growing_by_half();
 /// The longest pause after a refusal, so that a new primary is found within 50 ms.
-const PAUSE_MAX: Duration = Duration::from_millis(40);
+const PAUSE_MS_MAX: u64 = 40;
 /// The longest pause while the primary is overloaded or has no disk space.
-const QUEUE_PAUSE_MAX: Duration = Duration::from_millis(500);
+const QUEUE_PAUSE_MS_MAX: u64 = 500;
 /// How often the client checks for another primary while an attempt has no answer.
 const DOUBT_INTERVAL: Duration = Duration::from_millis(50);
 /// A server stops waiting before the deadline, by a tenth of the timeout and at most this, so that its reason arrives in time.
@@ -63,7 +63,7 @@ struct Progress {
     send_until: Instant,
     position: Option<Position>,
     redirects: u32,
-    pause: Duration,
+    backoff: Backoff,
     not_before: Instant,
 }
 
@@ -84,12 +84,13 @@ impl Progress {
     }
 
     /// Records a failed attempt. The pause before the next one grows each time.
-    fn note(&mut self, failed: &Failed, address: &str, pause_max: Duration) {
+    fn note(&mut self, failed: &Failed, address: &str) {
         self.maybe_applied |= failed.maybe_applied;
         self.position = failed.position.or(self.position);
         self.last = Some(format!("{address}: {}", failed.why));
-        self.not_before = Instant::now() + self.pause.max(failed.retry_after);
-        self.pause = (self.pause * 3 / 2).min(pause_max);
+
+        self.backoff.set_max_millis(if failed.next == Next::Pause { QUEUE_PAUSE_MS_MAX } else { PAUSE_MS_MAX });
+        self.not_before = Instant::now() + self.backoff.next_pause().max(failed.retry_after);
     }
 }
 
@@ -121,7 +122,7 @@ where
         send_until: deadline,
         position: None,
         redirects: 0,
-        pause: PAUSE_MIN,
+        backoff: BACKOFF,
         not_before: now,
     };
     let mut doubt_at = now + attempt_timeout;
@@ -219,8 +220,7 @@ fn is_answer_to_deadline(sent_at: Instant, now: Instant, deadline: Instant) -> b
 fn settle(locator: &Locator, progress: &mut Progress, target: Target, failed: Failed) -> Option<RpcError> {
     let Target { epoch, address, .. } = target;
     tracing::debug!(address, why = failed.why, maybe_applied = failed.maybe_applied, "an attempt failed");
-    let pause_max = if failed.next == Next::Pause { QUEUE_PAUSE_MAX } else { PAUSE_MAX };
-    progress.note(&failed, &address, pause_max);
+    progress.note(&failed, &address);
     match failed.next {
         Next::Reject(error) => return Some(error),
         Next::Redirect { name, address: named } => {

@@ -1,14 +1,12 @@
 //! The consumer of a slot, which continues at each new primary.
 
-use std::time::Duration;
-
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
 use tokio::time::sleep;
 use understudy_api::error::RpcError;
 use understudy_api::v1;
-use understudy_types::Position;
+use understudy_types::{Backoff, Position};
 
 use super::ConsumeStream;
 use crate::call_error::CallError;
@@ -16,8 +14,7 @@ use crate::client::Client;
 use crate::transport::call::position;
 
 /// The pause before a new stream. It doubles while streams end before their second message.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::from_millis(10, 1_000);
 
 /// Returns the commits of a slot in order and each once, also over failovers. A later consumer begins after the
 /// confirmed position, so it gets again what this one has not confirmed. Dropping the consumer releases the slot.
@@ -81,7 +78,7 @@ struct Follower {
     /// A physical slot is confirmed independently of its stream, so each stream begins at the confirmed position.
     is_logical: bool,
     stream: Option<ConsumeStream>,
-    pause: Duration,
+    backoff: Backoff,
     refusal: Option<CallError>,
 }
 
@@ -102,15 +99,15 @@ impl Follower {
             match stream.next().await {
                 Ok(message) => {
                     self.request.after = message.position.filter(|_| self.is_logical);
-                    (self.stream, self.pause) = (Some(stream), PAUSE_MIN);
+                    self.stream = Some(stream);
+                    self.backoff = BACKOFF;
                     return Ok(message);
                 }
                 Err(error) if error.is_transient() => tracing::debug!(%error, "opening the stream of a slot again"),
                 Err(error) => return Err(error),
             }
             drop(stream);
-            sleep(self.pause).await;
-            self.pause = (self.pause * 2).min(PAUSE_MAX);
+            sleep(self.backoff.next_pause()).await;
         }
     }
 }
@@ -143,7 +140,7 @@ impl Client {
             system_id: start.system_id.clone(),
         };
         let (client, stream) = (self.clone(), Some(stream));
-        let follower = Follower { client, request, is_logical, stream, pause: PAUSE_MIN, refusal: None };
+        let follower = Follower { client, request, is_logical, stream, backoff: BACKOFF, refusal: None };
         // The stream owns the call in progress, so that cancelling `next` restarts neither a connection nor a timer.
         let messages = stream::unfold(follower, |mut follower| async move { Some((follower.next().await, follower)) });
         let position = position(start.position);

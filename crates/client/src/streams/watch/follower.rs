@@ -7,7 +7,7 @@ use futures::FutureExt;
 use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};
 use understudy_api::v1;
-use understudy_types::Position;
+use understudy_types::{Backoff, Position};
 
 use crate::client::{Client, with_timeout};
 use crate::error::ClientError;
@@ -26,8 +26,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(128);
 /// A stream has no backlog if a message takes this long.
 const DRAINED_WAIT: Duration = Duration::from_millis(100);
 /// The pause before a watch continues. It doubles while streams end before their second message.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::from_millis(10, 1_000);
 /// After this many streams in a row that end with a refusal before their second message, the refusal is final.
 const REFUSALS_MAX: u32 = 8;
 
@@ -38,7 +37,7 @@ pub(super) struct Follower {
     preference: ReadPreference,
     source: Option<Source>,
     silence: Duration,
-    pause: Duration,
+    backoff: Backoff,
     refusals: u32,
 }
 
@@ -70,7 +69,7 @@ impl Follower {
         let (source, start) = open(&client, &request, first).await?;
         request.after = request.after.or(start);
         let source = Some(source);
-        Ok(Self { client, request, preference, source, silence: SILENCE_MIN, pause: PAUSE_MIN, refusals: 0 })
+        Ok(Self { client, request, preference, source, silence: SILENCE_MIN, backoff: BACKOFF, refusals: 0 })
     }
 
     pub(super) fn position(&self) -> Position {
@@ -91,7 +90,10 @@ impl Follower {
                     if message.changes.is_empty() {
                         self.client.look_for_move();
                     }
-                    (self.silence, self.pause, self.refusals) = (SILENCE_MIN, PAUSE_MIN, 0);
+                    self.silence = SILENCE_MIN;
+                    self.backoff = BACKOFF;
+                    self.refusals = 0;
+
                     // The next cluster has no earlier changes, so the backlog of this one comes first.
                     let is_over = asked_at.elapsed() >= DRAINED_WAIT && source.moves != self.client.moves();
                     self.source = (!is_over).then_some(source);
@@ -120,8 +122,7 @@ impl Follower {
                     return Err(Wanted::Changes.refused(error));
                 }
             }
-            sleep(self.pause).await;
-            self.pause = (self.pause * 2).min(PAUSE_MAX);
+            sleep(self.backoff.next_pause()).await;
         }
     }
 }
