@@ -1,6 +1,5 @@
 //! [`Client`] and its calls.
 
-mod any_node;
 pub(crate) mod status;
 
 use std::sync::Arc;

@@ -1,9 +1,11 @@
-//! Chooses one of the statuses that the nodes report.
+//! Ranks the nodes by what they know. [`knowledge`] is the only measure of that, also for the servers.
+
+use std::cmp::Reverse;
 
 use understudy_api::status::knowledge;
 use understudy_api::v1;
 
-use crate::client::NodeAnswer;
+use crate::client::{Client, NodeAnswer};
 use crate::error::ClientError;
 
 const CHECK_ENDPOINTS: &str =
@@ -29,18 +31,27 @@ pub enum StatusError {
 }
 
 /// `why` has the reason for each address. [`NodeAnswer`] keeps only the text of an error, so that must show whether a node runs.
-pub(crate) fn no_answer_text(why: &str, advice_if_silent: &str) -> String {
+fn no_answer_text(why: &str, advice_if_silent: &str) -> String {
     if why.contains("this node cannot carry out ") {
         return format!("no node is ready ({why})");
     }
     format!("no node answers ({why}){advice_if_silent}")
 }
 
+/// The text of an error for a call that found no node with a status.
+pub(super) fn why_silent(answers: &[NodeAnswer<v1::StatusResponse>]) -> String {
+    no_answer_text(&reason_of_each(answers), "")
+}
+
+fn reason_of_each<T>(answers: &[NodeAnswer<T>]) -> String {
+    let each = answers.iter().filter_map(|node| Some(format!("{}: {}", node.address, node.answer.as_ref().err()?)));
+    each.collect::<Vec<_>>().join("; ")
+}
+
 impl StatusError {
     /// The error for a call that none of the nodes answered.
     pub fn no_answer<T>(answers: &[NodeAnswer<T>]) -> Self {
-        let each = answers.iter().filter_map(|node| Some(format!("{}: {}", node.address, node.answer.as_ref().err()?)));
-        Self::NoAnswer { why: each.collect::<Vec<_>>().join("; ") }
+        Self::NoAnswer { why: reason_of_each(answers) }
     }
 }
 
@@ -59,10 +70,30 @@ pub fn preferred_status(answers: &[NodeAnswer<v1::StatusResponse>]) -> Result<&v
         let which = format!("{first} to cluster {cluster}, {other} to cluster {other_cluster}");
         return Err(StatusError::SeveralClusters { which });
     }
-    answered()
-        .map(|(_, status)| status)
-        .max_by_key(|status| knowledge(status))
-        .ok_or_else(|| StatusError::no_answer(answers))
+    best_informed(answers).ok_or_else(|| StatusError::no_answer(answers))
+}
+
+/// The statuses of the nodes that have answered.
+pub(super) fn statuses(answers: &[NodeAnswer<v1::StatusResponse>]) -> impl Iterator<Item = &v1::StatusResponse> {
+    answers.iter().filter_map(|node| node.answer.as_ref().ok())
+}
+
+/// The status of a node that knows most.
+pub(super) fn best_informed(answers: &[NodeAnswer<v1::StatusResponse>]) -> Option<&v1::StatusResponse> {
+    statuses(answers).max_by_key(|status| knowledge(status))
+}
+
+/// The node that knows most comes first, and those without a status come last.
+pub(super) fn ranked(mut answers: Vec<NodeAnswer<v1::StatusResponse>>) -> Vec<NodeAnswer<v1::StatusResponse>> {
+    answers.sort_by_key(|node| Reverse(node.answer.as_ref().ok().map(knowledge)));
+    answers
+}
+
+impl Client {
+    /// All addresses in the order of [`ranked`], so that neither a frozen node nor one that is behind is asked first.
+    pub(super) async fn ranked_addresses(&self) -> Vec<String> {
+        ranked(self.status().await).into_iter().map(|node| node.address).collect()
+    }
 }
 
 #[cfg(test)]

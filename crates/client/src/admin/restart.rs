@@ -3,13 +3,14 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use understudy_api::status::{describe, is_healthy, not_working};
 use understudy_api::v1;
 
-use crate::admin::cluster::PAUSE;
-use crate::admin::preferred::{StatusError, preferred_status};
-use crate::client::Client;
+use super::preferred::{StatusError, preferred_status, statuses};
+use super::wait::Wait;
+use crate::client::status::Census;
+use crate::client::{Client, NodeAnswer};
 use crate::error::ClientError;
 
 /// How long a restarted server may by default show no progress.
@@ -121,21 +122,31 @@ impl Client {
         force: bool,
         timeout: Duration,
     ) -> Result<(Stopped, v1::StopResponse), RestartError> {
-        let (began, is_smart) = (Instant::now(), mode == v1::StopMode::Smart);
+        let began = Instant::now();
+        let is_smart = mode == v1::StopMode::Smart;
         let (address, answer) =
             self.order_stop(name, v1::StopRequest { mode: mode.into(), restart: false, force }).await?;
-        // A node that was busy for a moment answers the second time. In mode smart, its port is closed first.
-        while self.answers_at(name, &address).await
-            || self.answers_at(name, &address).await
-            || (is_smart && self.is_heard(name).await)
-        {
-            if began.elapsed() >= timeout {
-                return Err(RestartError::StillStopping { name: name.to_owned() });
+
+        let mut is_second_time = false;
+        let stopped = self.wait_for_status(timeout.saturating_sub(began.elapsed()), |census| {
+            let answers = census.answers;
+
+            // A node that was busy for a moment answers the second time.
+            let is_silent = !answers_at(name, &address, &answers);
+            if is_silent && !is_second_time {
+                is_second_time = true;
+                return Ok(Wait::Unsure);
             }
-            sleep(PAUSE).await;
-        }
-        let is_certain = !is_smart || self.status().await.iter().any(|node| node.answer.is_ok());
-        Ok((if is_certain { Stopped::Ended } else { Stopped::Draining }, answer))
+            is_second_time = false;
+
+            // In mode smart, the port is closed first.
+            if !is_silent || (is_smart && is_heard(name, &answers)) {
+                return Ok(Wait::NotYet(RestartError::StillStopping { name: name.to_owned() }));
+            }
+            let is_certain = !is_smart || statuses(&answers).next().is_some();
+            Ok(Wait::Done(if is_certain { Stopped::Ended } else { Stopped::Draining }))
+        });
+        Ok((stopped.await?, answer))
     }
 
     /// Restarts the server with this name, and waits until the new process does the work of the old one: for `timeout`, by default
@@ -153,22 +164,21 @@ impl Client {
         self.stop(name, v1::StopRequest { restart: true, ..v1::StopRequest::default() }).await?;
 
         let ordered = Instant::now();
-        let mut limit = timeout.unwrap_or(RETURN_TIMEOUT);
+        let mut allowed = timeout.unwrap_or(RETURN_TIMEOUT);
         let mut progress = ReturnProgress::default();
-        loop {
-            sleep(PAUSE).await;
-            let status = self.preferred_status().await.unwrap_or_default();
+        self.wait_for_status(allowed, |census| {
+            let status = preferred_of(census).unwrap_or_default();
             if is_back(name, &before, &status) {
-                return Ok(Restarted { name: name.to_owned(), took: began.elapsed() });
+                return Ok(Wait::Done(Restarted { name: name.to_owned(), took: began.elapsed() }));
             }
 
             if timeout.is_none() && member(&status, name).is_some_and(|member| progress.advance(member)) {
-                limit = Duration::from_secs(ordered.elapsed().as_secs()) + RETURN_TIMEOUT;
+                allowed = Duration::from_secs(ordered.elapsed().as_secs()) + RETURN_TIMEOUT;
+                return Ok(Wait::Progress);
             }
-            if ordered.elapsed() >= limit {
-                return Err(RestartError::NotBack { name: name.to_owned(), timeout: limit });
-            }
-        }
+            Ok(Wait::NotYet(RestartError::NotBack { name: name.to_owned(), timeout: allowed }))
+        })
+        .await
     }
 
     /// Plans a restart of all members. `timeout` limits each wait: for the members to be healthy, by default 10 seconds, and for a
@@ -185,38 +195,37 @@ impl Client {
     /// # Errors
     /// When no node answers, or when the nodes belong to several clusters.
     pub async fn preferred_status(&self) -> Result<v1::StatusResponse, StatusError> {
-        preferred_status(&self.try_status().await?).cloned()
+        preferred_of(self.census().await)
     }
 
     /// Another member may have failed since the last restart, or may only need a moment.
     async fn wait_until_healthy(&self, timeout: Duration) -> Result<(), RestartError> {
-        let began = Instant::now();
-        loop {
-            let status = self.preferred_status().await.map_err(RestartError::from);
-            match status.and_then(|status| check_healthy(&status)) {
-                Err(_) if began.elapsed() < timeout => sleep(PAUSE).await,
-                outcome => return outcome,
-            }
-        }
+        self.wait_for_status(timeout, |census| {
+            let health = preferred_of(census).map_err(RestartError::from).and_then(|status| check_healthy(&status));
+            Ok(health.map_or_else(Wait::NotYet, Wait::Done))
+        })
+        .await
     }
+}
 
-    /// Behind a load balancer, another server takes over the address. `name` may be the id of a replaced server.
-    async fn answers_at(&self, name: &str, address: &str) -> bool {
-        let is_named = |status: &v1::StatusResponse| {
-            let own = &status.answered_by;
-            own.eq_ignore_ascii_case(name)
-                || member(status, own).is_some_and(|it| it.node_id.eq_ignore_ascii_case(name))
-        };
-        self.status().await.iter().any(|node| node.address == address && node.answer.as_ref().is_ok_and(is_named))
-    }
+fn preferred_of(census: Census) -> Result<v1::StatusResponse, StatusError> {
+    preferred_status(&census.admitted()?).cloned()
+}
 
-    /// Whether another node still hears from the server.
-    async fn is_heard(&self, name: &str) -> bool {
-        let hears = |status: &v1::StatusResponse| {
-            member(status, name).is_some_and(|member| member.state() != v1::MemberState::Unreachable)
-        };
-        self.status().await.iter().any(|node| node.answer.as_ref().is_ok_and(hears))
-    }
+/// Behind a load balancer, another server takes over the address. `name` may be the id of a replaced server.
+fn answers_at(name: &str, address: &str, answers: &[NodeAnswer<v1::StatusResponse>]) -> bool {
+    let is_named = |status: &v1::StatusResponse| {
+        let own = &status.answered_by;
+        own.eq_ignore_ascii_case(name) || member(status, own).is_some_and(|it| it.node_id.eq_ignore_ascii_case(name))
+    };
+    answers.iter().any(|node| node.address == address && node.answer.as_ref().is_ok_and(is_named))
+}
+
+/// Whether another node still hears from the server.
+fn is_heard(name: &str, answers: &[NodeAnswer<v1::StatusResponse>]) -> bool {
+    statuses(answers)
+        .filter_map(|status| member(status, name))
+        .any(|member| member.state() != v1::MemberState::Unreachable)
 }
 
 /// The furthest that a restarted member has come. A seed that fails again and again therefore makes no progress.

@@ -1,17 +1,16 @@
 //! Ends and resumes the writes of a whole cluster, when it moves to another site.
 
-use tokio::time::{Instant, sleep};
-use tonic::{Code, Response, Status};
+use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_api::v1::sites_client::SitesClient;
 use understudy_types::SystemId;
 
-use crate::admin::cluster::PAUSE;
-use crate::admin::preferred::{StatusError, preferred_status};
+use super::plan::Plan;
+use super::preferred::{StatusError, preferred_status, statuses};
+use super::wait::Wait;
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::transport::link::Link;
 
 impl Client {
     /// Makes the cluster refuse writes, and waits until it has archived all commits. The call may be repeated.
@@ -21,28 +20,22 @@ impl Client {
     /// then goes on archiving.
     pub async fn demote(&self) -> Result<v1::DemotionStatus, ClientError> {
         let deadline = Instant::now() + self.options().deadline;
-        let (system_id, members) = self.only_cluster().await?;
-        let begun = self.ask_sites(members, |mut node| async move { node.demote(v1::DemoteRequest {}).await }).await?;
-        loop {
-            let answers = self.status_of_all_clusters().await?;
-            let statuses =
-                || answers.iter().filter_map(|node| node.answer.as_ref().ok()).filter(|it| it.system_id == system_id);
-            let mut demotions = statuses().filter_map(|status| status.demotion.as_ref());
-            // A concurrent call may have given the demotion a higher number.
-            if let Some(ended) = demotions.find(|demotion| demotion.number >= begun.number && demotion.end.is_some()) {
-                return Ok(ended.clone());
-            }
+        let request = v1::DemoteRequest {};
+        let (system_id, plan) = self.only_cluster().await?;
+        let begun = self.ask(plan, request, async |link, request| SitesClient::new(link).demote(request).await).await?;
 
-            if Instant::now() >= deadline {
-                let tasks = statuses().flat_map(|status| &status.task_problems).filter(|it| it.task == "demotion");
-                let archivers = statuses().filter_map(|status| Some(&status.archive.as_ref()?.error));
-                let problem = tasks.map(|task| &task.problem).chain(archivers).find(|problem| !problem.is_empty());
-                let problem = problem.map_or("see understudy status", String::as_str);
-                let why = format!("the demotion has begun, but not all commits are archived yet: {problem}");
-                return Err(ClientError::Unavailable { why });
-            }
-            sleep(PAUSE).await;
-        }
+        self.wait_for_status(deadline.saturating_duration_since(Instant::now()), |census| {
+            let answers = census.of_all_clusters(self.nodes())?;
+            let own: Vec<_> = statuses(&answers).filter(|status| status.system_id == system_id).collect();
+
+            // A concurrent call may have given the demotion a higher number.
+            let mut demotions = own.iter().filter_map(|status| status.demotion.as_ref());
+            Ok(match demotions.find(|demotion| demotion.number >= begun.number && demotion.end.is_some()) {
+                Some(ended) => Wait::Done(ended.clone()),
+                None => Wait::NotYet(not_archived_yet(&own)),
+            })
+        })
+        .await
     }
 
     /// Takes a demotion back. With `force`, it goes on if the repository cannot tell whether a standby was promoted.
@@ -51,8 +44,10 @@ impl Client {
     /// [`ClientError::Invalid`] when a standby was promoted.
     pub async fn cancel_demotion(&self, force: bool) -> Result<(), ClientError> {
         let request = v1::CancelDemotionRequest { force };
-        let (_, members) = self.only_cluster().await?;
-        self.ask_sites(members, |mut node| async move { node.cancel_demotion(request).await }).await.map(drop)
+        let (_, plan) = self.only_cluster().await?;
+        self.ask(plan, request, async |link, request| SitesClient::new(link).cancel_demotion(request).await)
+            .await
+            .map(drop)
     }
 
     /// Lets the cluster go on although `successor` was made from its data. This needs no majority.
@@ -60,57 +55,43 @@ impl Client {
     /// # Errors
     /// [`ClientError::Invalid`] when the cluster knows no such successor.
     pub async fn unfence(&self, successor: SystemId) -> Result<v1::UnfenceResponse, ClientError> {
-        let request = &v1::UnfenceRequest { successor: successor.to_string() };
-        let (_, members) = self.only_cluster().await?;
-        self.ask_sites(members, |mut node| async move { node.unfence(request.clone()).await }).await
+        let request = v1::UnfenceRequest { successor: successor.to_string() };
+        let (_, plan) = self.only_cluster().await?;
+        self.ask(plan, request, async |link, request| SitesClient::new(link).unfence(request).await).await
     }
 
-    /// The system id of the cluster, and the addresses at which its members answer. Other calls pass over a fenced cluster. These must
+    /// The system id of the cluster, and the plan to ask the members that answer. Other calls pass over a fenced cluster. These must
     /// not guess which of two is meant, and a silent address or a standby of the archive may be the successor a moment later.
-    async fn only_cluster(&self) -> Result<(String, Vec<String>), ClientError> {
-        let deadline = Instant::now() + self.options().deadline;
-        loop {
-            let answers = self.status_of_all_clusters().await?;
-            let why = match preferred_status(&answers) {
-                Ok(status) if status.recovery.is_none() && !status.system_id.is_empty() => {
-                    let is_member =
-                        |other: &v1::StatusResponse| other.recovery.is_none() && !other.system_id.is_empty();
-                    let members = answers.iter().filter(|node| node.answer.as_ref().is_ok_and(is_member));
-                    return Ok((status.system_id.clone(), members.map(|node| node.address.clone()).collect()));
+    async fn only_cluster(&self) -> Result<(String, Plan), ClientError> {
+        self.wait_for_status(self.limit_within_deadline(), |census| {
+            let answers = census.of_all_clusters(self.nodes())?;
+            let system_id = match preferred_status(&answers) {
+                Ok(status) if is_member(status) => status.system_id.clone(),
+                Ok(status) => {
+                    let why = format!("no member of a cluster answers: {}", status.not_writable_reason);
+                    return self.nodes_are_missing(why);
                 }
-                Ok(status) => format!("no member of a cluster answers: {}", status.not_writable_reason),
-                Err(several @ StatusError::SeveralClusters { .. }) => {
-                    return Err(ClientError::Invalid { message: several.to_string() });
-                }
-                Err(error) => error.to_string(),
+                Err(several @ StatusError::SeveralClusters { .. }) => return Err(ClientError::invalid(several)),
+                Err(error) => return self.nodes_are_missing(error.to_string()),
             };
 
-            if !self.options().wait_for_nodes || Instant::now() + PAUSE >= deadline {
-                return Err(ClientError::Unavailable { why });
-            }
-            sleep(PAUSE).await;
-        }
-    }
-
-    async fn ask_sites<T, F>(
-        &self,
-        members: Vec<String>,
-        ask: impl Fn(SitesClient<Link>) -> F,
-    ) -> Result<T, ClientError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let ask = &ask;
-        self.first_answer_of(
-            members,
-            |nodes, address| Ok(SitesClient::new(nodes.link(address)?)),
-            |node| async move {
-                ask(node).await.map(Response::into_inner).map_err(|status| match status.code() == Code::Unimplemented {
-                    true => RpcError::refused("this", "the server is older than version 0.3.0; upgrade it").into(),
-                    false => status,
-                })
-            },
-        )
+            let members = answers.iter().filter(|node| node.answer.as_ref().is_ok_and(is_member));
+            let too_old = RpcError::refused("this", "the server is older than version 0.3.0; upgrade it");
+            Ok(Wait::Done((system_id, Plan::any_of(members.map(|node| &node.address)).if_too_old(too_old))))
+        })
         .await
     }
+}
+
+fn is_member(status: &v1::StatusResponse) -> bool {
+    status.recovery.is_none() && !status.system_id.is_empty()
+}
+
+fn not_archived_yet(statuses: &[&v1::StatusResponse]) -> ClientError {
+    let tasks = statuses.iter().flat_map(|status| &status.task_problems).filter(|task| task.task == "demotion");
+    let archivers = statuses.iter().filter_map(|status| Some(&status.archive.as_ref()?.error));
+    let problem = tasks.map(|task| &task.problem).chain(archivers).find(|problem| !problem.is_empty());
+
+    let problem = problem.map_or("see understudy status", String::as_str);
+    ClientError::Unavailable { why: format!("the demotion has begun, but not all commits are archived yet: {problem}") }
 }

@@ -10,7 +10,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
 use understudy_api::v1::subscriptions_client::SubscriptionsClient;
 
-use crate::admin::cluster::PAUSE;
+use crate::admin::PAUSE;
 use crate::call_error::{CallError, ensure_request_id};
 use crate::client::Client;
 use crate::transport::call::attempts;

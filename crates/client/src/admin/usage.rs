@@ -1,17 +1,13 @@
 //! What takes the space.
 
-use std::cmp::Reverse;
-
-use futures::TryFutureExt;
-use tonic::{Code, Response, Status};
-use understudy_api::status::knowledge;
+use tonic::Status;
 use understudy_api::v1;
 use understudy_api::v1::usage_client::UsageClient;
 
+use super::plan::Plan;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::transport::classify::describe;
-use crate::transport::link::Link;
 
 impl Client {
     /// Sums up the keys with a prefix by the next part of their names. An exact count has no time limit, and passes what it has
@@ -24,11 +20,9 @@ impl Client {
         request: v1::KeyUsageRequest,
         mut progress: impl FnMut(v1::DataAmount),
     ) -> Result<v1::KeyUsageResponse, ClientError> {
-        let ask = |mut node: UsageClient<Link>| {
-            let request = request.clone();
-            async move { node.key_usage(request).await }
-        };
-        let mut messages = self.ask_for_usage(ask).await?;
+        let plan = self.plan_for_usage().await;
+        let mut messages =
+            self.ask(plan, request, async |link, request| UsageClient::new(link).key_usage(request).await).await?;
 
         let why = loop {
             match messages.message().await {
@@ -46,28 +40,16 @@ impl Client {
     /// # Errors
     /// [`ClientError::Invalid`] without the role `monitor`.
     pub async fn node_usage(&self) -> Result<Vec<v1::MemberUsage>, ClientError> {
-        let ask = |mut node: UsageClient<Link>| async move { node.node_usage(v1::NodeUsageRequest {}).await };
-        Ok(self.ask_for_usage(ask).await?.nodes)
+        let request = v1::NodeUsageRequest {};
+        let plan = self.plan_for_usage().await;
+        let answer =
+            self.ask(plan, request, async |link, request| UsageClient::new(link).node_usage(request).await).await?;
+        Ok(answer.nodes)
     }
 
     /// Asks the primary first, because a standby may be behind.
-    async fn ask_for_usage<T, F>(&self, ask: impl Fn(UsageClient<Link>) -> F) -> Result<T, ClientError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let mut answers = self.status().await;
-        answers.sort_by_key(|node| Reverse(node.answer.as_ref().ok().map(knowledge)));
-        let addresses = answers.into_iter().map(|node| node.address).collect();
-
-        let attempt = |node| ask(node).map_ok(Response::into_inner).map_err(explain_old_server);
-        self.first_answer_of(addresses, |nodes, address| Ok(UsageClient::new(nodes.link(address)?)), attempt).await
+    async fn plan_for_usage(&self) -> Plan {
+        let too_old = Status::unavailable("the server is too old to report its usage; upgrade it");
+        Plan::any_of(self.ranked_addresses().await).if_too_old(too_old)
     }
-}
-
-/// The error is no refusal, because another node may be upgraded already.
-fn explain_old_server(status: Status) -> Status {
-    if status.code() == Code::Unimplemented {
-        return Status::unavailable("the server is too old to report its usage; upgrade it");
-    }
-    status
 }

@@ -7,6 +7,7 @@ use tonic::Streaming;
 use understudy_api::v1;
 use understudy_api::v1::verification_client::VerificationClient;
 
+use super::plan::Plan;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::transport::call::attempts;
@@ -50,14 +51,10 @@ impl Client {
     pub async fn reseed_member(&self, request: v1::ReseedRequest) -> Result<v1::ReseedResponse, ClientError> {
         // The order may be the reason why there is no primary.
         if request.cancel {
-            let addresses = Vec::from_iter(self.nodes().addresses());
-            let request = &request;
-            let answer = self.first_answer_of(
-                addresses,
-                |nodes, address| Ok(VerificationClient::new(nodes.link(address)?)),
-                |mut node| async move { node.reseed(request.clone()).await.map(tonic::Response::into_inner) },
-            );
-            return answer.await;
+            let plan = Plan::any_of(self.nodes().addresses());
+            return self
+                .ask(plan, request, async |link, request| VerificationClient::new(link).reseed(request).await)
+                .await;
         }
 
         let send =

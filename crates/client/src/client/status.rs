@@ -1,6 +1,6 @@
 //! Asks all nodes about their cluster.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use tokio::time::timeout;
@@ -15,11 +15,12 @@ use crate::options::EndpointError;
 use crate::transport::classify::{denial, describe};
 use crate::transport::clusters::Clusters;
 use crate::transport::link::Link;
+use crate::transport::nodes::Nodes;
 
 /// The answers of all nodes at one moment.
 #[derive(Default)]
-struct Census {
-    answers: Vec<NodeAnswer<v1::StatusResponse>>,
+pub(crate) struct Census {
+    pub(crate) answers: Vec<NodeAnswer<v1::StatusResponse>>,
     /// By address: the statuses for which `answers` has an error instead.
     passed_over: BTreeMap<String, v1::StatusResponse>,
     denied: Option<ClientError>,
@@ -30,36 +31,26 @@ struct Census {
 }
 
 impl Census {
-    fn admitted(mut self) -> Result<Self, ClientError> {
-        match self.denied.take() {
+    /// The answers. Fails if no node has told its status, and one has refused the credentials or the TLS settings.
+    pub(crate) fn admitted(self) -> Result<Vec<NodeAnswer<v1::StatusResponse>>, ClientError> {
+        match self.denied {
             Some(denied) if self.answers.iter().all(|node| node.answer.is_err()) => Err(denied),
-            Some(_) | None => Ok(self),
+            Some(_) | None => Ok(self.answers),
         }
     }
-}
 
-/// The addresses to which a call for operators goes, one after the other.
-pub(crate) struct Turns {
-    unchecked: VecDeque<String>,
-    /// They come last, because they may belong to a fenced cluster.
-    without_status: VecDeque<String>,
-}
-
-impl Turns {
-    pub(crate) fn new(addresses: &[String]) -> Self {
-        Self { unchecked: addresses.to_vec().into(), without_status: VecDeque::new() }
-    }
-
-    /// Adds to `whys` what it passes over.
-    pub(crate) async fn next(&mut self, client: &Client, whys: &mut Vec<String>) -> Option<String> {
-        while let Some(address) = self.unchecked.pop_front() {
-            match client.reason_to_pass_over(&address).await {
-                Ok(None) => return Some(address),
-                Ok(Some(why)) => whys.push(format!("{address}: {why}")),
-                Err(_) => self.without_status.push_back(address),
+    /// Like [`Census::admitted`], but passes over none of the given endpoints.
+    pub(crate) fn of_all_clusters(mut self, nodes: &Nodes) -> Result<Vec<NodeAnswer<v1::StatusResponse>>, ClientError> {
+        let mut passed_over = std::mem::take(&mut self.passed_over);
+        let mut answers = self.admitted()?;
+        for node in &mut answers {
+            if let Some(status) = passed_over.remove(&node.address)
+                && nodes.is_seed(&node.address)
+            {
+                node.answer = Ok(status);
             }
         }
-        self.without_status.pop_front()
+        Ok(answers)
     }
 }
 
@@ -76,7 +67,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Invalid`] when no node tells its status, and one refuses the credentials or the TLS settings.
     pub async fn try_status(&self) -> Result<Vec<NodeAnswer<v1::StatusResponse>>, ClientError> {
-        Ok(self.census().await.admitted()?.answers)
+        self.census().await.admitted()
     }
 
     /// Like [`Client::status`], with the error of a node that refuses the user. A failed TLS handshake is no such refusal.
@@ -85,20 +76,7 @@ impl Client {
         (census.answers, census.user_denied)
     }
 
-    /// Like [`Client::try_status`], but passes over none of the given endpoints.
-    pub(crate) async fn status_of_all_clusters(&self) -> Result<Vec<NodeAnswer<v1::StatusResponse>>, ClientError> {
-        let Census { mut answers, mut passed_over, .. } = self.census().await.admitted()?;
-        for node in &mut answers {
-            if let Some(status) = passed_over.remove(&node.address)
-                && self.nodes().is_seed(&node.address)
-            {
-                node.answer = Ok(status);
-            }
-        }
-        Ok(answers)
-    }
-
-    async fn census(&self) -> Census {
+    pub(crate) async fn census(&self) -> Census {
         let mut census = Census::default();
         loop {
             let new = self.nodes().addresses().into_iter().filter(|address| !is_answered(&census.answers, address));
@@ -145,7 +123,7 @@ impl Client {
     }
 
     /// Why a call for operators must not go to `address`. Fails if the node does not tell its cluster.
-    async fn reason_to_pass_over(&self, address: &str) -> Result<Option<String>, Status> {
+    pub(crate) async fn reason_to_pass_over(&self, address: &str) -> Result<Option<String>, Status> {
         let knows_fence = self.inner.locator.is_fenced();
         if self.nodes().seeds().len() == 1 && (self.nodes().is_seed(address) || !knows_fence) {
             return Ok(None);

@@ -169,17 +169,7 @@ impl Nodes {
 
     /// For asking `address` about the cluster.
     pub(crate) fn cluster(&self, address: &str) -> Result<ClusterClient<Link>, EndpointError> {
-        Ok(ClusterClient::new(self.link(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
-    }
-
-    /// For backups of `address`.
-    pub(crate) fn backup(&self, address: &str) -> Result<BackupClient<Link>, EndpointError> {
-        Ok(BackupClient::new(self.link(address)?).max_decoding_message_size(RECORDS_BYTES_MAX))
-    }
-
-    /// For users and roles at `address`.
-    pub(crate) fn access(&self, address: &str) -> Result<AccessClient<Link>, EndpointError> {
-        Ok(AccessClient::new(self.link(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        self.link(address).map(cluster)
     }
 
     pub(crate) fn link(&self, address: &str) -> Result<Link, EndpointError> {
@@ -255,6 +245,18 @@ impl Connector {
 /// For reading and writing.
 pub(crate) fn kv<S: GrpcService<Body, ResponseBody = Body>>(link: S) -> KvClient<S> {
     KvClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn cluster(link: Link) -> ClusterClient<Link> {
+    ClusterClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn backup(link: Link) -> BackupClient<Link> {
+    BackupClient::new(link).max_decoding_message_size(RECORDS_BYTES_MAX)
+}
+
+pub(crate) fn access(link: Link) -> AccessClient<Link> {
+    AccessClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 #[cfg(test)]

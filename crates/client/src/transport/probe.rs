@@ -6,7 +6,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
-use crate::admin::cluster::PAUSE;
+use crate::admin::PAUSE;
 use crate::admin::preferred::StatusError;
 use crate::client::Client;
 use crate::transport::classify::{denial, describe};

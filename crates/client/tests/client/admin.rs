@@ -30,6 +30,11 @@ async fn the_nodes_that_are_asked() {
 }
 
 #[tokio::test]
+async fn the_node_that_knows_most() {
+    assert_table("ranking.txt", situations::ranking()).await;
+}
+
+#[tokio::test]
 async fn the_refusals_that_end_a_call() {
     assert_table("refusals.txt", situations::refusals()).await;
 }

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::LocalBoxFuture;
+use futures::future::BoxFuture;
 use understudy_client::{BackupStream, Client, NodeAnswer, RestartError, v1};
 use understudy_types::SystemId;
 
@@ -26,8 +26,8 @@ pub struct Call {
     pub name: &'static str,
     pub group: Group,
     pub endpoints: &'static [usize],
-    /// Gets the address of n2, and returns the result as text.
-    pub run: fn(Client, String) -> LocalBoxFuture<'static, String>,
+    /// Gets the address of n2, and returns the result as text. The type proves that the call can be spawned.
+    pub run: fn(Client, String) -> BoxFuture<'static, String>,
 }
 
 /// An entry is a name and a future. A success is shown as `Ok`, unless a function after `=>` picks something from it.
@@ -43,7 +43,7 @@ macro_rules! calls {
                     let $address = &address;
                     calls!(@show $call.await $(, $pick)?)
                 }
-                .boxed_local()
+                .boxed()
             },
         }),+]
     };

@@ -110,6 +110,12 @@ fn usual(status: &mut v1::StatusResponse) -> Result<(), Status> {
     Ok(())
 }
 
+fn led_by_n2(status: &mut v1::StatusResponse) -> Result<(), Status> {
+    usual(status)?;
+    status.raft.get_or_insert_default().leader = "n2".to_owned();
+    Ok(())
+}
+
 fn without_primary(status: &mut v1::StatusResponse) -> Result<(), Status> {
     status.primary.clear();
     status.primary_address.clear();
@@ -158,11 +164,7 @@ pub fn nodes() -> Vec<Situation> {
         Situation::one_round("n2 refuses only status requests.", answer)
             .without_promotion()
             .with_status(|at, status| if at.node == 2 { Err(not_ready()) } else { usual(status) }),
-        Situation::one_round("n2 is the Raft leader.", answer).with_status(|_, status| {
-            usual(status)?;
-            status.raft.get_or_insert_default().leader = "n2".to_owned();
-            Ok(())
-        }),
+        Situation::one_round("n2 is the Raft leader.", answer).with_status(|_, status| led_by_n2(status)),
         Situation::one_round("No node is the primary or the Raft leader.", answer).with_status(|_, status| {
             without_primary(status)?;
             status.raft = None;
@@ -197,6 +199,29 @@ pub fn nodes() -> Vec<Situation> {
                 }
                 usual(status)
             }),
+    ]
+}
+
+pub fn ranking() -> Vec<Situation> {
+    vec![
+        Situation::one_round("n2 is the Raft leader, and every call gets NOT_READY.", |_, _| refuse(Reason::NotReady))
+            .with_status(|_, status| led_by_n2(status))
+            .only("explain doctor node_usage activity"),
+        Situation::one_round("There is no primary, and each node gives another reason.", answer)
+            .with_status(|at, status| {
+                without_primary(status)?;
+                status.not_writable_reason = format!("the reason of n{}", at.node);
+                Ok(())
+            })
+            .only("replication switchover"),
+        Situation::one_round("Only the primary knows that n0 no longer streams.", answer)
+            .with_status(|at, status| {
+                if at.node == 1 {
+                    status.members[0].set_state(v1::MemberState::Catchup);
+                }
+                usual(status)
+            })
+            .only("fetch_backup"),
     ]
 }
 

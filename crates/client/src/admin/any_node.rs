@@ -2,21 +2,18 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use tokio::time::{Instant, sleep, timeout_at};
-use tonic::Status;
-use understudy_api::error::{Reason, RpcError};
-use understudy_api::status::{is_from_leader, knowledge};
+use tonic::{Code, Response};
+use understudy_api::status::is_from_leader;
 use understudy_api::v1;
+use understudy_api::v1::members_client::MembersClient;
 
-use super::status::Turns;
-use super::{Client, NodeAnswer};
-use crate::admin::cluster::PAUSE;
+use super::plan::Plan;
+use super::preferred::{best_informed, ranked};
+use crate::client::{Client, NodeAnswer};
 use crate::error::ClientError;
-use crate::transport::classify::{classify, denial, describe};
-use crate::transport::link::Link;
-use crate::transport::nodes::Nodes;
+use crate::transport::nodes::cluster;
 
 impl Client {
     /// The settings of the cluster, and those of the server that answers, which is the first of the given endpoints
@@ -25,11 +22,9 @@ impl Client {
     /// # Errors
     /// [`ClientError::Invalid`] when there is no such setting, [`ClientError::Unavailable`] when no endpoint answers.
     pub async fn show_settings(&self, name: &str) -> Result<v1::ShowSettingsResponse, ClientError> {
-        let ask = async |mut node: ClusterClient| {
-            let request = v1::ShowSettingsRequest { name: name.to_owned(), ..Default::default() };
-            node.show_settings(request).await.map(tonic::Response::into_inner)
-        };
-        self.first_answer(self.nodes().seeds().iter().cloned(), ask).await
+        let request = v1::ShowSettingsRequest { name: name.to_owned(), ..Default::default() };
+        let plan = Plan::any_of(self.nodes().seeds());
+        self.ask(plan, request, async |link, request| cluster(link).show_settings(request).await).await
     }
 
     /// All settings, as the node at an address of [`Client::status`] knows them.
@@ -37,10 +32,9 @@ impl Client {
     /// # Errors
     /// [`ClientError::Unavailable`] when that node does not answer.
     pub async fn show_settings_at(&self, address: &str) -> Result<v1::ShowSettingsResponse, ClientError> {
-        let ask = async |mut node: ClusterClient| {
-            Ok(node.show_settings(v1::ShowSettingsRequest::default()).await?.into_inner())
-        };
-        self.first_answer([address.to_owned()], ask).await
+        let request = v1::ShowSettingsRequest::default();
+        let plan = Plan::any_of([address]);
+        self.ask(plan, request, async |link, request| cluster(link).show_settings(request).await).await
     }
 
     /// Asks that node whether it would accept these values, and could open their archive. Servers before 0.4.0 check nothing.
@@ -49,8 +43,8 @@ impl Client {
     /// [`ClientError::Invalid`] for a refusal, [`ClientError::Unavailable`] for an obstacle that may pass.
     pub async fn check_settings_at(&self, address: &str, check: HashMap<String, String>) -> Result<(), ClientError> {
         let request = v1::ShowSettingsRequest { check, ..Default::default() };
-        let ask = async |mut node: ClusterClient| node.show_settings(request.clone()).await.map(drop);
-        self.first_answer([address.to_owned()], ask).await
+        let plan = Plan::any_of([address]);
+        self.ask(plan, request, async |link, request| cluster(link).show_settings(request).await).await.map(drop)
     }
 
     /// Changes settings of the cluster, all of them or none. A repeated change has no further effect, so the endpoints
@@ -60,9 +54,8 @@ impl Client {
     /// [`ClientError::Invalid`] when a name or a value is invalid; no setting was changed then. After
     /// [`ClientError::Unavailable`] the settings may have been changed.
     pub async fn set_settings(&self, request: v1::SetSettingsRequest) -> Result<v1::SetSettingsResponse, ClientError> {
-        let ask =
-            async |mut node: ClusterClient| node.set_settings(request.clone()).await.map(tonic::Response::into_inner);
-        self.first_answer(self.nodes().seeds().iter().cloned(), ask).await
+        let plan = Plan::any_of(self.nodes().seeds());
+        self.ask(plan, request, async |link, request| cluster(link).set_settings(request).await).await
     }
 
     /// Replaces a member that lost its data directory with the empty node at its peer address, or at `peer_address`.
@@ -76,9 +69,8 @@ impl Client {
         peer_address: Option<String>,
     ) -> Result<v1::ReplaceMemberResponse, ClientError> {
         let request = v1::ReplaceMemberRequest { name: name.into(), peer_address: peer_address.unwrap_or_default() };
-        let ask =
-            async |mut node: ClusterClient| node.replace_member(request.clone()).await.map(tonic::Response::into_inner);
-        self.first_answer(self.nodes().addresses(), ask).await
+        let plan = Plan::any_of(self.nodes().addresses());
+        self.ask(plan, request, async |link, request| cluster(link).replace_member(request).await).await
     }
 
     /// The last decisions of the cluster, oldest first; 0 for all that are kept.
@@ -86,9 +78,10 @@ impl Client {
     /// # Errors
     /// [`ClientError::Unavailable`] when no node answers.
     pub async fn events(&self, limit: u32) -> Result<Vec<v1::Event>, ClientError> {
-        let ask =
-            async |mut node: ClusterClient| Ok(node.events(v1::EventsRequest { limit }).await?.into_inner().events);
-        self.first_answer(self.nodes().addresses(), ask).await
+        let request = v1::EventsRequest { limit };
+        let plan = Plan::any_of(self.nodes().addresses());
+        let answer = self.ask(plan, request, async |link, request| cluster(link).events(request).await).await?;
+        Ok(answer.events)
     }
 
     /// What keeps an election from ending, or which node would take over now.
@@ -96,13 +89,13 @@ impl Client {
     /// # Errors
     /// [`ClientError::Unavailable`] when no node answers.
     pub async fn explain(&self) -> Result<v1::ExplainResponse, ClientError> {
-        // During an election, the Raft leader knows most.
-        let answers = self.status().await;
-        let is_leader = |node: &NodeAnswer<v1::StatusResponse>| node.answer.as_ref().is_ok_and(is_from_leader);
-        let (first, others): (Vec<_>, Vec<_>) = answers.into_iter().partition(is_leader);
-        let addresses = first.into_iter().chain(others).map(|node| node.address);
-        let ask = async |mut node: ClusterClient| Ok(node.explain(v1::ExplainRequest {}).await?.into_inner());
-        self.first_answer(addresses, ask).await
+        // The Raft leader runs the elections, so it is asked before the primary.
+        let mut answers = ranked(self.status().await);
+        answers.sort_by_key(|node| !node.answer.as_ref().is_ok_and(is_from_leader));
+
+        let request = v1::ExplainRequest {};
+        let plan = Plan::any_of(answers.into_iter().map(|node| node.address));
+        self.ask(plan, request, async |link, request| cluster(link).explain(request).await).await
     }
 
     /// What is failing or could be safer, as the node that knows most finds it. `None` if that server is too old for this call.
@@ -110,13 +103,12 @@ impl Client {
     /// # Errors
     /// [`ClientError::Unavailable`] when no node answers.
     pub async fn doctor(&self) -> Result<Option<v1::DoctorResponse>, ClientError> {
-        let mut answers = self.status().await;
-        answers.sort_by_key(|node| Reverse(node.answer.as_ref().ok().map(knowledge)));
-        let ask = async |mut node: ClusterClient| match node.doctor(v1::DoctorRequest {}).await {
-            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
-            answer => Ok(Some(answer?.into_inner())),
+        let plan = Plan::any_of(self.ranked_addresses().await);
+        let call = async |link, request| match cluster(link).doctor(request).await {
+            Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+            answer => Ok(answer?.map(Some)),
         };
-        self.first_answer(answers.into_iter().map(|node| node.address), ask).await
+        self.ask(plan, v1::DoctorRequest {}, call).await
     }
 
     /// Adds the empty node at this peer address, `host:port`. Returns its name.
@@ -125,8 +117,9 @@ impl Client {
     /// [`ClientError::Invalid`] when the node cannot be added.
     pub async fn add_member(&self, peer_address: &str) -> Result<String, ClientError> {
         let request = v1::AddMemberRequest { peer_address: peer_address.to_owned() };
-        let ask = async |mut node: ClusterClient| Ok(node.add_member(request.clone()).await?.into_inner().name);
-        self.first_answer(self.nodes().addresses(), ask).await
+        let plan = Plan::any_of(self.nodes().addresses());
+        let answer = self.ask(plan, request, async |link, request| cluster(link).add_member(request).await).await?;
+        Ok(answer.name)
     }
 
     /// Removes a member for good. Returns the id of its node.
@@ -138,8 +131,9 @@ impl Client {
         self.status().await;
 
         let request = v1::RemoveMemberRequest { name: name.to_owned() };
-        let ask = async |mut node: ClusterClient| Ok(node.remove_member(request.clone()).await?.into_inner().node_id);
-        self.first_answer(self.nodes().addresses(), ask).await
+        let plan = Plan::any_of(self.nodes().addresses());
+        let answer = self.ask(plan, request, async |link, request| cluster(link).remove_member(request).await).await?;
+        Ok(answer.node_id)
     }
 
     /// Lets a new node add itself under the name of a removed member. Succeeds without effect for any other name.
@@ -147,12 +141,9 @@ impl Client {
     /// # Errors
     /// [`ClientError::Invalid`] when the name is malformed, or its removal has not ended.
     pub async fn admit_member(&self, name: &str) -> Result<(), ClientError> {
-        self.first_answer_of(
-            Vec::from_iter(self.nodes().addresses()),
-            |nodes, address| Ok(v1::members_client::MembersClient::new(nodes.link(address)?)),
-            |mut node| async move { node.admit(v1::AdmitMemberRequest { name: name.to_owned() }).await.map(drop) },
-        )
-        .await
+        let request = v1::AdmitMemberRequest { name: name.to_owned() };
+        let plan = Plan::any_of(self.nodes().addresses());
+        self.ask(plan, request, async |link, request| MembersClient::new(link).admit(request).await).await.map(drop)
     }
 
     /// Tells the cluster that a stopped member will start again at another peer address, `host:port`.
@@ -161,8 +152,8 @@ impl Client {
     /// [`ClientError::Invalid`] when it still runs at the old one.
     pub async fn set_member_address(&self, name: &str, peer_address: &str) -> Result<(), ClientError> {
         let request = v1::SetMemberAddressRequest { name: name.to_owned(), peer_address: peer_address.to_owned() };
-        let ask = async |mut node: ClusterClient| node.set_member_address(request.clone()).await.map(drop);
-        self.first_answer(self.nodes().addresses(), ask).await
+        let plan = Plan::any_of(self.nodes().addresses());
+        self.ask(plan, request, async |link, request| cluster(link).set_member_address(request).await).await.map(drop)
     }
 
     /// Schedules a switchover to the node with this name, or else to the best standby. Without a time, cancels the scheduled
@@ -173,9 +164,10 @@ impl Client {
     /// cancel.
     pub async fn schedule_switchover(&self, to: Option<String>, at: Option<SystemTime>) -> Result<String, ClientError> {
         let request = v1::ScheduleSwitchoverRequest { to: to.unwrap_or_default(), at: at.map(Into::into) };
-        let ask =
-            async |mut node: ClusterClient| Ok(node.schedule_switchover(request.clone()).await?.into_inner().scheduled);
-        self.first_answer(self.nodes().addresses(), ask).await
+        let plan = Plan::any_of(self.nodes().addresses());
+        let answer =
+            self.ask(plan, request, async |link, request| cluster(link).schedule_switchover(request).await).await?;
+        Ok(answer.scheduled)
     }
 
     /// Promotes another node without the help of the primary: the one with this name, or else the best one. With
@@ -190,8 +182,8 @@ impl Client {
     ) -> Result<v1::FailoverResponse, ClientError> {
         let request =
             v1::FailoverRequest { to: to.unwrap_or_default(), allow_data_loss, from_timeline: self.timeline().await? };
-        let ask = async |mut node: ClusterClient| node.failover(request.clone()).await.map(tonic::Response::into_inner);
-        self.first_answer(self.nodes().addresses(), ask).await
+        let plan = Plan::any_of(self.nodes().addresses());
+        self.ask(plan, request, async |link, request| cluster(link).failover(request).await).await
     }
 
     /// Stops the server with this name, or starts it again. Returns its address. A replaced server is named by its node id.
@@ -202,94 +194,29 @@ impl Client {
         Ok(self.order_stop(name, request).await?.0)
     }
 
-    pub(crate) async fn order_stop(
+    pub(super) async fn order_stop(
         &self,
         name: &str,
         request: v1::StopRequest,
     ) -> Result<(String, v1::StopResponse), ClientError> {
-        let address =
-            address_of(&self.try_status().await?, name).map_err(|message| ClientError::Invalid { message })?;
-        let ask = async |mut node: ClusterClient| node.stop(request).await.map(tonic::Response::into_inner);
-        let answer = self.first_answer([address.clone()], ask).await?;
+        let address = address_of(&self.try_status().await?, name).map_err(ClientError::invalid)?;
+
+        let plan = Plan::any_of([&address]);
+        let answer = self.ask(plan, request, async |link, request| cluster(link).stop(request).await).await?;
         Ok((address, answer))
     }
 
     /// The latest timeline that any node knows.
-    pub(crate) async fn timeline(&self) -> Result<u32, ClientError> {
-        if let Some(latest) = self.status().await.into_iter().filter_map(|node| Some(node.answer.ok()?.timeline)).max()
-        {
-            return Ok(latest);
+    pub(super) async fn timeline(&self) -> Result<u32, ClientError> {
+        if let Some(status) = best_informed(&self.status().await) {
+            return Ok(status.timeline);
         }
-        let ask = async |mut node: ClusterClient| Ok(node.status(v1::StatusRequest {}).await?.into_inner().timeline);
-        self.first_answer(self.nodes().addresses(), ask).await
+
+        let request = v1::StatusRequest {};
+        let plan = Plan::any_of(self.nodes().addresses());
+        let answer = self.ask(plan, request, async |link, request| cluster(link).status(request).await).await?;
+        Ok(answer.timeline)
     }
-
-    /// Asks one address after the other.
-    async fn first_answer<T>(
-        &self,
-        addresses: impl IntoIterator<Item = String>,
-        ask: impl AsyncFn(ClusterClient) -> Result<T, Status>,
-    ) -> Result<T, ClientError> {
-        self.first_answer_of(
-            addresses.into_iter().collect(),
-            |nodes, address| Ok(nodes.cluster(address)?),
-            |node| ask(node),
-        )
-        .await
-    }
-
-    /// The same for any service, whose client `open` makes.
-    pub(crate) async fn first_answer_of<N, T, F: Future<Output = Result<T, Status>>>(
-        &self,
-        addresses: Vec<String>,
-        open: impl Fn(&Nodes, &str) -> Result<N, ClientError>,
-        ask: impl Fn(N) -> F,
-    ) -> Result<T, ClientError> {
-        let (nodes, options) = (&self.inner.locator.nodes, self.options());
-        let deadline = Instant::now() + options.deadline;
-        let mut why = format!("no answer within {:?}", options.deadline);
-        loop {
-            let (mut whys, mut denied, mut retry_after) = (Vec::new(), None, Duration::ZERO);
-            let mut turns = Turns::new(&addresses);
-            loop {
-                let Ok(next) = timeout_at(deadline, turns.next(self, &mut whys)).await else {
-                    return Err(ClientError::Unavailable { why });
-                };
-                let Some(address) = &next else { break };
-
-                let status = match timeout_at(deadline, ask(open(nodes, address)?)).await {
-                    Ok(Ok(answer)) => return Ok(answer),
-                    Ok(Err(status)) if is_refused(&status) => return Err(ClientError::invalid(status.message())),
-                    Ok(Err(status)) => status,
-                    Err(_) => return Err(ClientError::Unavailable { why }),
-                };
-                denied = denied.or_else(|| denial(address, &status));
-                retry_after = retry_after.max(classify(&status).retry_after);
-                whys.push(format!("{address}: {}", describe(&status)));
-            }
-            if let Some(denied) = denied {
-                return Err(ClientError::refused(denied));
-            }
-            why = whys.join("; ");
-            let pause = retry_after.max(PAUSE);
-            if (retry_after.is_zero() && !options.wait_for_nodes) || Instant::now() + pause >= deadline {
-                return Err(ClientError::Unavailable { why });
-            }
-            sleep(pause).await;
-        }
-    }
-}
-
-type ClusterClient = v1::cluster_client::ClusterClient<Link>;
-
-/// Whether every other node would refuse the request, too.
-fn is_refused(status: &Status) -> bool {
-    RpcError::from_status(status).is_some_and(|error| {
-        matches!(
-            error.reason,
-            Reason::InvalidArgument | Reason::LimitExceeded | Reason::Refused | Reason::PermissionDenied
-        )
-    })
 }
 
 /// Finds the server with this name. One that was replaced may still run, and believe that it has its old name.
@@ -297,13 +224,14 @@ fn address_of(answers: &[NodeAnswer<v1::StatusResponse>], name: &str) -> Result<
     let id_of = |status: &v1::StatusResponse, name: &str| {
         Some(status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name))?.node_id.clone())
     };
-    let servers = || answers.iter().filter_map(|node| Some((&node.address, node.answer.as_ref().ok()?)));
-    let (_, newest) = servers()
-        .max_by_key(|(_, status)| status.generation)
-        .ok_or_else(|| format!("no server named {name} answers; no other does either"))?;
-    let mut servers: Vec<_> = servers().collect();
+    let newest =
+        best_informed(answers).ok_or_else(|| format!("no server named {name} answers; no other does either"))?;
+
+    let mut servers: Vec<_> =
+        answers.iter().filter_map(|node| Some((&node.address, node.answer.as_ref().ok()?))).collect();
     // A member comes before an empty server that waits for its place.
     servers.sort_by_key(|(_, status)| Reverse(status.generation));
+
     let mut others = Vec::new();
     for (address, status) in servers {
         let own = &status.answered_by;
