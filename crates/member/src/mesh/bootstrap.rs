@@ -22,7 +22,7 @@ use understudy_rules::state::{Member, Settings, Tags};
 use understudy_types::address::is_loopback;
 use understudy_types::text::shown;
 use understudy_types::{
-    ClusterVersion, Feature, NodeId, NodeName, SegmentSize, SystemId, WatchExt, WatchReceiverExt, command_for,
+    ClusterVersion, NodeId, NodeName, SegmentSize, SystemId, WatchExt, WatchReceiverExt, command_for,
 };
 
 use crate::node::NodeHandles;
@@ -360,13 +360,7 @@ async fn first_command(
     }
 
     let Founding { system_id, mut settings, origin, initial_users: access } = founding.clone();
-    // The defaults must not prevent a cluster with an older member.
-    settings.forward_to_primary &= version.check(Feature::Forwarding).is_ok();
-    settings.adaptive_timeout &= version.check(Feature::AdaptiveTimeout).is_ok();
-    settings.etcd_extend_tokens &= version.check(Feature::EtcdSettings).is_ok();
-    if version.check(Feature::Verification).is_err() {
-        settings.verify_interval_ms = 0;
-    }
+    settings.limit_defaults_to(version);
     Some(Command::Bootstrap { system_id, members, segment_size: segment_size?, settings, origin, version, access })
 }
 

@@ -48,14 +48,15 @@ pub enum Kind {
     Choice {
         words: &'static [&'static str],
         get: fn(&Settings) -> &'static str,
-        /// Returns false if the word is not one of `words`.
-        set: fn(&mut Settings, &str) -> bool,
+        /// Takes an index of `words`.
+        set: fn(&mut Settings, usize),
     },
-    /// Any text that `set` accepts. An empty text switches the function off.
+    /// Any text that `parse` accepts. An empty text switches the function off.
     Text {
         get: fn(&Settings) -> &str,
-        /// Returns false if the text is invalid.
-        set: fn(&mut Settings, &str) -> bool,
+        set: fn(&mut Settings, String),
+        /// Returns the spelling that is stored, or `None` if the text is invalid. The text is never empty.
+        parse: fn(&str) -> Option<String>,
         /// The accepted values, for display.
         expected: &'static str,
     },
@@ -80,6 +81,11 @@ pub struct Setting {
 }
 
 impl Setting {
+    /// A setting of the first cluster version that takes effect at once.
+    pub(super) const fn new(name: &'static str, kind: Kind, doc: &'static str) -> Self {
+        Self { name, kind, takes: Takes::AtOnce, feature: None, doc }
+    }
+
     /// Finds the setting with this name. The error suggests the most similar name.
     pub fn find(name: &str) -> Result<&'static Setting, SettingError> {
         SETTINGS.iter().find(|setting| spells(name, setting.name)).ok_or_else(|| SettingError::Unknown {
@@ -126,22 +132,25 @@ impl Setting {
             }
             Kind::Choice { words, set, .. } => {
                 let word = choose(text, words, |word| word).ok_or_else(refused)?;
-                set(settings, word).then_some(()).ok_or_else(refused)
+                set(settings, words.iter().position(|other| *other == word).ok_or_else(refused)?);
+                Ok(())
             }
-            Kind::Text { set, .. } => set(settings, text.trim()).then_some(()).ok_or_else(|| SettingError::Refused {
-                name: self.name.to_owned(),
-                // A URL may contain a password.
-                text: if self.name == "archive_url" {
-                    RepositoryUrl::shown(text)
-                } else {
-                    shown(&without_credentials(text))
-                },
-                expected: self.expected(),
-            }),
+            Kind::Text { set, parse, .. } => {
+                let parsed = if text.trim().is_empty() { Some(String::new()) } else { parse(text.trim()) };
+                set(settings, parsed.ok_or_else(|| self.refuse_text(text))?);
+                Ok(())
+            }
             Kind::Time(of) => number(of, parse_ms(text)),
             Kind::Size(of) => number(of, parse_bytes(text)),
             Kind::Count(of) => number(of, text.trim().parse().ok()),
         }
+    }
+
+    /// A URL may contain a password, which the error must not show.
+    fn refuse_text(&self, text: &str) -> SettingError {
+        let text =
+            if self.name == "archive_url" { RepositoryUrl::shown(text) } else { shown(&without_credentials(text)) };
+        SettingError::Refused { name: self.name.to_owned(), text, expected: self.expected() }
     }
 
     /// A warning if `text` is valid, but probably does not mean what its author thinks.

@@ -112,6 +112,23 @@ fn recorded_settings_keep_their_order_stored_form_defaults_and_bounds() {
 }
 
 #[test]
+fn a_new_cluster_has_only_the_defaults_that_its_version_allows() {
+    let limited = |mut settings: Settings, version| {
+        settings.limit_defaults_to(version);
+        settings
+    };
+    assert_eq!(limited(Settings::of_new_cluster(), ClusterVersion::FIRST), Settings::default());
+    assert_eq!(limited(Settings::of_new_cluster(), ClusterVersion::NEWEST), Settings::of_new_cluster());
+
+    let of_version_8 = Settings { forward_to_primary: true, adaptive_timeout: true, ..Settings::default() };
+    assert_eq!(limited(Settings::of_new_cluster(), ClusterVersion::new(8)), of_version_8);
+
+    // The creation of the cluster refuses such a value, instead of ignoring it.
+    let given = Settings { automatic_failover: false, ..Settings::default() };
+    assert_eq!(limited(given.clone(), ClusterVersion::FIRST), given);
+}
+
+#[test]
 fn the_words_of_a_choice_are_those_of_its_type() {
     let of = |name: &str| Setting::find(name).expect("a setting").bounds().replace(',', "");
     for (name, error) in [
