@@ -5,5 +5,6 @@ mod commands;
 #[allow(dead_code, reason = "shared with the tests of the client, which use all of it")]
 mod fake;
 mod load;
+mod outputs;
 mod timeout;
 mod wal;
