@@ -3,6 +3,7 @@
 //! Labels, sites, settings and errors contain text that users chose. Nothing but [`print_bytes`] passes control characters on,
 //! and a cell, a field or a message stays on its line.
 
+mod table;
 mod value;
 
 use std::fmt::Display;
@@ -12,7 +13,6 @@ use std::time::{Duration, SystemTime};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use comfy_table::{Cell, CellAlignment, ColumnConstraint, Table, presets};
 use serde::{Deserialize, Serialize};
 use understudy_api::convert::timestamp_from_millis;
 use understudy_api::v1;
@@ -20,60 +20,10 @@ use understudy_server::settings::format_ms;
 pub use understudy_types::text::{bytes_text, one_line};
 use understudy_types::{Lsn, Position, millis};
 
+pub use self::table::Table;
 pub use self::value::{quoted_value, value_text};
 use crate::args::Output;
 use crate::exit::Exit;
-
-/// A table without borders. Text is aligned to the left, numbers to the right.
-pub struct Grid {
-    table: Table,
-    numeric: Vec<bool>,
-}
-
-impl Grid {
-    /// Columns whose name begins with `>` contain numbers.
-    pub fn new(header: &[&str]) -> Self {
-        let numeric: Vec<bool> = header.iter().map(|name| name.starts_with('>')).collect();
-        let mut grid = Self { table: Table::new(), numeric };
-        grid.table.load_style(presets::NOTHING);
-        let names: Vec<String> = header.iter().map(|name| name.trim_start_matches('>').to_owned()).collect();
-        let cells = grid.cells(names);
-        grid.table.set_header(cells);
-        grid
-    }
-
-    pub fn row(&mut self, cells: Vec<String>) {
-        let cells = self.cells(cells);
-        self.table.add_row(cells);
-    }
-
-    fn cells(&self, texts: Vec<String>) -> Vec<Cell> {
-        let alignment = |numeric: bool| if numeric { CellAlignment::Right } else { CellAlignment::Left };
-        texts
-            .into_iter()
-            .zip(&self.numeric)
-            .map(|(text, numeric)| Cell::new_owned(one_line(&text)).set_alignment(alignment(*numeric)))
-            .collect()
-    }
-
-    /// Leaves out the columns with these names.
-    pub fn hide(&mut self, names: &[&str]) {
-        let header = self.table.header().into_iter().flat_map(|row| row.cell_iter());
-        let titles: Vec<String> = header.map(Cell::content).collect();
-        for (column, title) in self.table.column_iter_mut().zip(titles) {
-            if names.contains(&title.as_str()) {
-                column.set_constraint(ColumnConstraint::Hidden);
-            }
-        }
-    }
-
-    /// The lines of the table, without trailing blanks and common indentation.
-    pub fn render(&self) -> String {
-        let lines: Vec<String> = self.table.lines().map(|line| line.trim_end().to_owned()).collect();
-        let indent = lines.iter().map(|line| line.len() - line.trim_start().len()).min().unwrap_or(0);
-        lines.iter().map(|line| format!("{}\n", line.get(indent..).unwrap_or_default())).collect()
-    }
-}
 
 /// Lines with a name, padded to `width`, and a value.
 pub fn fields<'a>(width: usize, fields: impl IntoIterator<Item = (&'a str, String)>) -> String {
@@ -170,6 +120,10 @@ pub fn or_dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
 }
 
+pub fn yes_or_no(is_true: bool) -> &'static str {
+    if is_true { "yes" } else { "no" }
+}
+
 /// For example "1 key" or "2 keys".
 pub fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
@@ -216,19 +170,8 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_aligned_to_the_right() {
-        let mut grid = Grid::new(&["NAME", ">BYTES"]);
-        grid.row(vec!["a".to_owned(), "7".to_owned()]);
-        grid.row(vec!["bcdef".to_owned(), "12345".to_owned()]);
-        assert_eq!(grid.render(), "NAME   BYTES\na          7\nbcdef  12345\n");
-    }
-
-    #[test]
-    fn text_of_users_stays_in_its_cell_and_its_field() {
+    fn text_of_users_stays_in_its_field() {
         let label = "a\nb\x1b[2J".to_owned();
-        let mut grid = Grid::new(&["LABEL", "NODE"]);
-        grid.row(vec![label.clone(), "n1".to_owned()]);
-        assert_eq!(grid.render(), "LABEL        NODE\na\\nb\\x1b[2J  n1\n");
         assert_eq!(fields(6, [("label", label)]), "label a\\nb\\x1b[2J\n");
         assert_eq!(escape_lines("a\rb\n\x07\n"), "a\\rb\n\\x07\n");
     }

@@ -13,7 +13,7 @@ use understudy_api::v1;
 use understudy_api::v1::{create_backup_response, verify_backups_response};
 use understudy_backup::repository::{Encryption, Repository};
 use understudy_client::{Client, ClientError};
-use understudy_types::{Position, SystemId};
+use understudy_types::SystemId;
 
 use self::args::{BackupCommand, CreateBackupArgs};
 pub use self::fetch::url_of;
@@ -21,7 +21,9 @@ use self::list::list_text;
 use self::progress::BackupProgress;
 use crate::args::Output;
 use crate::exit::Exit;
-use crate::output::{bytes_text, counted, one_line, print, print_json, print_note, report, value_or_dash};
+use crate::output::{
+    bytes_text, counted, one_line, position_text, print, print_json, print_note, report, value_or_dash,
+};
 
 /// How much a command reads to find damage in a repository, where a cluster has `backup_check_size`.
 const CHECK_BYTES: u64 = 1 << 30;
@@ -151,10 +153,6 @@ async fn verify(client: &Client, id: &str, progress: &BackupProgress) -> anyhow:
     anyhow::bail!("the node ended the verification without a result; run the command again")
 }
 
-fn position_text(backup: &v1::BackupInfo) -> String {
-    backup.position.map_or_else(|| "-".to_owned(), |position| Position::from(position).to_string())
-}
-
 fn created_text(backup: &v1::BackupInfo, progress: &BackupProgress) -> String {
     let reused = progress.reused_bytes();
     format!(
@@ -164,7 +162,7 @@ fn created_text(backup: &v1::BackupInfo, progress: &BackupProgress) -> String {
         backup.files,
         backup.node,
         bytes_text(reused),
-        position_text(backup),
+        position_text(backup.position),
         value_or_dash(backup.last_commit_time)
     )
 }

@@ -9,7 +9,7 @@ use understudy_types::text::cut;
 
 use crate::args::Output;
 use crate::exit::Exit;
-use crate::output::{Grid, bytes_text, duration_text, or_dash, print_note, report};
+use crate::output::{Table, bytes_text, duration_text, or_dash, print_note, report};
 
 /// For the keys in a table with many columns.
 const KEY_CHARS_MAX: usize = 40;
@@ -73,8 +73,7 @@ fn text(answer: &v1::ActivityResponse, lists_connections: bool) -> String {
         true => ("connections", &answer.connections, answer.connections_total),
         false => ("clients", &answer.clients, answer.clients_total),
     };
-    let mut text =
-        format!("{what} of {}, per second in the last 10 s\n{}", answer.nodes.join(", "), rates(rows).render());
+    let mut text = format!("{what} of {}, per second in the last 10 s\n{}", answer.nodes.join(", "), rates(rows));
     if total > rows.len() as u64 {
         text += &format!("and {} more; see --limit\n", total - rows.len() as u64);
     }
@@ -82,75 +81,70 @@ fn text(answer: &v1::ActivityResponse, lists_connections: bool) -> String {
     let is_holding = |row: &&v1::ClientActivity| row.watches + row.leases + row.open_calls > 0;
     let holding: Vec<_> = rows.iter().filter(is_holding).collect();
     if !holding.is_empty() {
-        text += &format!("\nopen now\n{}", open(&holding).render());
+        text += &format!("\nopen now\n{}", open(&holding));
     }
     if !answer.prefixes.is_empty() {
-        text +=
-            &format!("\nbusiest keys, per second, estimated from a sample\n{}", prefixes(&answer.prefixes).render());
+        text += &format!("\nbusiest keys, per second, estimated from a sample\n{}", prefixes(&answer.prefixes));
     }
     if !answer.slow_calls.is_empty() {
-        text += &format!("\nlatest slow calls\n{}", slow_calls(&answer.slow_calls).render());
+        text += &format!("\nlatest slow calls\n{}", slow_calls(&answer.slow_calls));
     }
     text
 }
 
-fn rates(rows: &[v1::ClientActivity]) -> Grid {
-    let mut grid = Grid::new(&[
-        "NODE",
-        "USER",
-        "ADDRESS",
-        "API",
-        "AGENT",
-        ">CONNECTS",
-        ">CALLS",
-        ">READS",
-        ">WRITES",
-        ">IN",
-        ">OUT",
-        "MOSTLY",
-    ]);
-    for row in rows {
-        let mut cells = Vec::from([&row.node, &row.user, &row.address, &row.api, &row.agent].map(|text| or_dash(text)));
-        let counts =
-            [row.new_connections_per_second, row.calls_per_second, row.reads_per_second, row.writes_per_second];
-        cells.extend(counts.map(rate_text));
-        cells.extend([row.received_bytes_per_second, row.sent_bytes_per_second].map(|rate| bytes_text(rate as u64)));
-        cells.push(keys_text(row.busiest_prefix.as_ref(), KEY_CHARS_MAX));
-        grid.row(cells);
-    }
-    grid
+/// The columns that tell the clients apart.
+fn clients<'a>(rows: impl IntoIterator<Item = &'a v1::ClientActivity>) -> Table<'a, v1::ClientActivity> {
+    Table::of(rows)
+        .text("NODE", |row| or_dash(&row.node))
+        .text("USER", |row| or_dash(&row.user))
+        .text("ADDRESS", |row| or_dash(&row.address))
+        .text("API", |row| or_dash(&row.api))
 }
 
-fn open(rows: &[&v1::ClientActivity]) -> Grid {
-    let mut grid =
-        Grid::new(&["NODE", "USER", "ADDRESS", "API", ">CONNS", ">WATCHES", ">LEASES", ">CALLS", "OLDEST CALL"]);
-    for row in rows {
-        let mut cells = Vec::from([&row.node, &row.user, &row.address, &row.api].map(|text| or_dash(text)));
-        cells.extend([row.open_connections, row.watches, row.leases, row.open_calls].map(|count| count.to_string()));
-        cells.push(call_text(row.oldest_call.as_ref()));
-        grid.row(cells);
-    }
-    grid
+fn rates(rows: &[v1::ClientActivity]) -> String {
+    clients(rows)
+        .text("AGENT", |row| or_dash(&row.agent))
+        .number("CONNECTS", |row| rate_text(row.new_connections_per_second))
+        .number("CALLS", |row| rate_text(row.calls_per_second))
+        .number("READS", |row| rate_text(row.reads_per_second))
+        .number("WRITES", |row| rate_text(row.writes_per_second))
+        .number("IN", |row| bytes_text(row.received_bytes_per_second as u64))
+        .number("OUT", |row| bytes_text(row.sent_bytes_per_second as u64))
+        .text("MOSTLY", |row| keys_text(row.busiest_prefix.as_ref(), KEY_CHARS_MAX))
+        .render()
 }
 
-fn prefixes(rows: &[v1::PrefixActivity]) -> Grid {
-    let mut grid = Grid::new(&["KEYS", ">READS", ">WRITES"]);
-    for row in rows {
-        let keys = keys_text(row.keys.as_ref(), usize::MAX);
-        grid.row(vec![keys, rate_text(row.reads_per_second), rate_text(row.writes_per_second)]);
-    }
-    grid
+fn open(rows: &[&v1::ClientActivity]) -> String {
+    clients(rows.iter().copied())
+        .number("CONNS", |row| row.open_connections)
+        .number("WATCHES", |row| row.watches)
+        .number("LEASES", |row| row.leases)
+        .number("CALLS", |row| row.open_calls)
+        .text("OLDEST CALL", |row| call_text(row.oldest_call.as_ref()))
+        .render()
 }
 
-fn slow_calls(rows: &[v1::SlowCall]) -> Grid {
-    let mut grid = Grid::new(&["ENDED", "NODE", "USER", "ADDRESS", "CALL"]);
-    for row in rows {
+fn prefixes(rows: &[v1::PrefixActivity]) -> String {
+    Table::of(rows)
+        .text("KEYS", |row| keys_text(row.keys.as_ref(), usize::MAX))
+        .number("READS", |row| rate_text(row.reads_per_second))
+        .number("WRITES", |row| rate_text(row.writes_per_second))
+        .render()
+}
+
+fn slow_calls(rows: &[v1::SlowCall]) -> String {
+    let end_second = |row: &v1::SlowCall| {
         let mut ended = row.end_time.unwrap_or_default();
         ended.nanos = 0;
-        let call = call_text(row.call.as_ref());
-        grid.row(vec![ended.to_string(), row.node.clone(), or_dash(&row.user), row.address.clone(), call]);
-    }
-    grid
+        ended
+    };
+    Table::of(rows)
+        .text("ENDED", end_second)
+        .text("NODE", |row| &row.node)
+        .text("USER", |row| or_dash(&row.user))
+        .text("ADDRESS", |row| &row.address)
+        .text("CALL", |row| call_text(row.call.as_ref()))
+        .render()
 }
 
 /// For example `Kv/Commit greeting 2s (standbys 1.9s, commit 50ms)`.

@@ -12,7 +12,7 @@ use understudy_server::config::{Checked, check_file, check_permissions};
 
 use crate::args::{Output, parse_assignment};
 use crate::exit::Exit;
-use crate::output::{Grid, fields, one_line, print, print_json, print_note};
+use crate::output::{Table, fields, one_line, print, print_json, print_note, yes_or_no};
 
 #[derive(Debug, Args)]
 pub struct ConfigArgs {
@@ -146,14 +146,14 @@ fn settings_text(response: &v1::ShowSettingsResponse) -> String {
         (v1::SettingScope::Cluster, format!("settings of the cluster, generation {}:\n", response.generation)),
         (v1::SettingScope::Server, format!("\nsettings of server {}:\n", response.answered_by)),
     ] {
-        let mut grid = Grid::new(&["NAME", "VALUE", "ORIGIN", "BOUNDS"]);
-        for setting in response.settings.iter().filter(|setting| setting.scope() == scope) {
-            let pending = if setting.pending_restart { " (pending restart)" } else { "" };
-            let value = format!("{}{pending}", quoted(&setting.value));
-            grid.row(vec![setting.name.clone(), value, setting.origin.clone(), setting.bounds.clone()]);
-        }
+        let pending = |setting: &v1::Setting| if setting.pending_restart { " (pending restart)" } else { "" };
+        let table = Table::of(response.settings.iter().filter(|setting| setting.scope() == scope))
+            .text("NAME", |setting| &setting.name)
+            .text("VALUE", |setting| quoted(&setting.value) + pending(setting))
+            .text("ORIGIN", |setting| &setting.origin)
+            .text("BOUNDS", |setting| &setting.bounds);
         text.push_str(&title);
-        text.push_str(&grid.render());
+        text.push_str(&table.render());
     }
     let problems = response.settings.iter().filter(|setting| !setting.problem.is_empty());
     let problems: String =
@@ -162,7 +162,6 @@ fn settings_text(response: &v1::ShowSettingsResponse) -> String {
 }
 
 fn setting_text(setting: &v1::Setting) -> String {
-    let pending = if setting.pending_restart { "yes" } else { "no" };
     let mut lines = vec![
         ("name", setting.name.clone()),
         ("value", quoted(&setting.value)),
@@ -171,7 +170,7 @@ fn setting_text(setting: &v1::Setting) -> String {
         ("origin", setting.origin.clone()),
         ("scope", setting.scope().to_string()),
         ("change", spaced(setting.takes_effect())),
-        ("pending", pending.to_owned()),
+        ("pending", yes_or_no(setting.pending_restart).to_owned()),
         ("about", setting.doc.clone()),
     ];
     if !setting.problem.is_empty() {
@@ -184,12 +183,13 @@ fn changes_text(response: &v1::SetSettingsResponse) -> String {
     if response.changes.is_empty() {
         return format!("no changes, generation {}\n", response.generation);
     }
-    let mut grid = Grid::new(&["NAME", "OLD", "NEW", "TAKES EFFECT"]);
-    for change in &response.changes {
-        let takes_effect = spaced(change.takes_effect());
-        grid.row(vec![change.name.clone(), quoted(&change.before), quoted(&change.after), takes_effect]);
-    }
-    format!("changed, generation {}:\n{}", response.generation, grid.render())
+
+    let table = Table::of(&response.changes)
+        .text("NAME", |change| &change.name)
+        .text("OLD", |change| quoted(&change.before))
+        .text("NEW", |change| quoted(&change.after))
+        .text("TAKES EFFECT", |change| spaced(change.takes_effect()));
+    format!("changed, generation {}:\n{}", response.generation, table.render())
 }
 
 #[derive(Serialize)]

@@ -5,21 +5,23 @@ use understudy_client::Client;
 
 use crate::args::Output;
 use crate::exit::Exit;
-use crate::output::{Grid, print, print_json, value_or_dash};
+use crate::output::{Table, print, print_json, value_or_dash};
 
 pub async fn events(client: &Client, output: Output, limit: u32) -> anyhow::Result<Exit> {
     let events = client.events(limit).await?;
     match output {
-        Output::Table => {
-            let mut grid = Grid::new(&["TIME", ">GENERATION", "EVENT"]);
-            for event in &events {
-                grid.row(vec![value_or_dash(event.time), event.generation.to_string(), event.text.clone()]);
-            }
-            print(&grid.render())?;
-        }
+        Output::Table => print(&events_text(&events))?,
         Output::Json => print_json(&events)?,
     }
     Ok(Exit::Done)
+}
+
+fn events_text(events: &[v1::Event]) -> String {
+    Table::of(events)
+        .text("TIME", |event| value_or_dash(event.time))
+        .number("GENERATION", |event| event.generation)
+        .text("EVENT", |event| &event.text)
+        .render()
 }
 
 pub async fn why(client: &Client, output: Output) -> anyhow::Result<Exit> {
@@ -34,12 +36,10 @@ pub async fn why(client: &Client, output: Output) -> anyhow::Result<Exit> {
 fn text(answer: &v1::ExplainResponse) -> String {
     let mut text = format!("{}\n", answer.summary);
     if !answer.candidates.is_empty() {
-        let mut grid = Grid::new(&["MEMBER", "WOULD TAKE OVER"]);
-        for candidate in &answer.candidates {
-            let verdict = if candidate.why_not.is_empty() { "yes" } else { &candidate.why_not };
-            grid.row(vec![candidate.name.clone(), verdict.to_owned()]);
-        }
-        text += &format!("\n{}", grid.render());
+        let candidates = Table::of(&answer.candidates)
+            .text("MEMBER", |candidate| &candidate.name)
+            .text("WOULD TAKE OVER", |candidate| if candidate.why_not.is_empty() { "yes" } else { &candidate.why_not });
+        text += &format!("\n{}", candidates.render());
     }
     text
 }

@@ -6,7 +6,7 @@ use understudy_types::{Lsn, Position, TimelineId};
 
 use crate::args::{Moment, Output, ReadArgs, ReadFrom};
 use crate::exit::Exit;
-use crate::output::{Grid, lsn_text, millis_text, print, print_json, value_or_dash};
+use crate::output::{Table, lsn_text, millis_text, or_dash, print, print_json, value_or_dash};
 
 pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
     let history = longest(client).await?;
@@ -67,22 +67,18 @@ fn table(history: &v1::HistoryResponse) -> String {
     if history.entries.is_empty() {
         return "no timeline yet: the cluster has never had a primary\n".to_owned();
     }
-    let mut grid =
-        Grid::new(&[">TIMELINE", ">FROM", "SWITCH LSN", "SAFE LSN", "PRIMARY", "TIME", ">OUTAGE", "REASON", "TRACE"]);
-    for entry in &history.entries {
-        grid.row(vec![
-            entry.timeline.to_string(),
-            if entry.parent == 0 { "-".to_owned() } else { entry.parent.to_string() },
-            lsn_text(entry.switch_lsn),
-            lsn_text(entry.safe_lsn),
-            entry.node.clone(),
-            value_or_dash(entry.time),
-            value_or_dash(entry.outage.and_then(convert::duration).map(millis_text)),
-            entry.reason.clone(),
-            value_or_dash((!entry.trace_id.is_empty()).then_some(&entry.trace_id)),
-        ]);
-    }
-    grid.render()
+
+    Table::of(&history.entries)
+        .number("TIMELINE", |entry| entry.timeline)
+        .number("FROM", |entry| value_or_dash((entry.parent != 0).then_some(entry.parent)))
+        .text("SWITCH LSN", |entry| lsn_text(entry.switch_lsn))
+        .text("SAFE LSN", |entry| lsn_text(entry.safe_lsn))
+        .text("PRIMARY", |entry| &entry.node)
+        .text("TIME", |entry| value_or_dash(entry.time))
+        .number("OUTAGE", |entry| value_or_dash(entry.outage.and_then(convert::duration).map(millis_text)))
+        .text("REASON", |entry| &entry.reason)
+        .text("TRACE", |entry| or_dash(&entry.trace_id))
+        .render()
 }
 
 #[cfg(test)]

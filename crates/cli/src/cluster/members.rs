@@ -11,7 +11,7 @@ use crate::args::Output;
 use crate::backup::carried::{CarriedOver, Life};
 use crate::cluster::verify::{ReseedArgs, reseed};
 use crate::exit::Exit;
-use crate::output::{Grid, or_dash, print, print_json, report, report_unchanged};
+use crate::output::{Table, or_dash, print, print_json, report, report_unchanged, yes_or_no};
 
 #[derive(Debug, Subcommand)]
 pub enum MembersCommand {
@@ -142,22 +142,17 @@ async fn list(client: &Client, output: Output) -> anyhow::Result<Exit> {
 }
 
 fn table(members: &[v1::MemberStatus]) -> String {
-    let mut grid =
-        Grid::new(&["MEMBER", "ID", "ADDRESS", "PEER ADDRESS", "ROLE", "STATE", "VOTES", ">PRIORITY", "SITE"]);
-    for member in members {
-        grid.row(vec![
-            member.name.clone(),
-            member.node_id.clone(),
-            or_dash(&member.address),
-            member.peer_address.clone(),
-            or_dash(&member.role().to_string()),
-            member.state().to_string(),
-            if member.voter { "yes" } else { "no" }.to_owned(),
-            member.failover_priority.to_string(),
-            or_dash(&member.site),
-        ]);
-    }
-    grid.render()
+    Table::of(members)
+        .text("MEMBER", |member| &member.name)
+        .text("ID", |member| &member.node_id)
+        .text("ADDRESS", |member| or_dash(&member.address))
+        .text("PEER ADDRESS", |member| &member.peer_address)
+        .text("ROLE", |member| or_dash(&member.role().to_string()))
+        .text("STATE", |member| member.state())
+        .text("VOTES", |member| yes_or_no(member.voter))
+        .number("PRIORITY", |member| member.failover_priority)
+        .text("SITE", |member| or_dash(&member.site))
+        .render()
 }
 
 /// Replaces a member with the empty node at its address.

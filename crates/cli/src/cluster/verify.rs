@@ -11,7 +11,7 @@ use understudy_client::Client;
 use crate::args::{Output, Span};
 use crate::backup::report::shell_word;
 use crate::exit::Exit;
-use crate::output::{Grid, counted, duration_text, insert_bytes, one_line, position_text, print_note, report};
+use crate::output::{Table, counted, duration_text, insert_bytes, one_line, position_text, print_note, report};
 
 /// JSON has the whole keys.
 const KEY_CHARS_MAX: usize = 80;
@@ -152,17 +152,20 @@ fn reads_text(range: &v1::DifferingRange, status: &v1::StatusResponse) -> String
 
 fn ranges_text(found: &v1::VerifyReport) -> String {
     let group = |group: &v1::AgreeingMembers| group.members.join(", ") + if group.absent { " (absent)" } else { "" };
-    let mut grid = Grid::new(&["FIRST KEY", "LAST KEY", ">KEYS", "MEMBERS THAT AGREE"]);
-    for range in &found.ranges {
+    let key = |range: &v1::DifferingRange, key: &[u8]| {
         let space = if range.system { "(system) " } else { "" };
-        let key = |key: &[u8]| format!("{space}{}", convert::escape(key, KEY_CHARS_MAX));
-        let groups: Vec<String> = range.groups.iter().map(group).collect();
-        grid.row(vec![key(&range.first_key), key(&range.last_key), range.keys.to_string(), groups.join(" | ")]);
-    }
+        format!("{space}{}", convert::escape(key, KEY_CHARS_MAX))
+    };
+    let table = Table::of(&found.ranges)
+        .text("FIRST KEY", |range| key(range, &range.first_key))
+        .text("LAST KEY", |range| key(range, &range.last_key))
+        .number("KEYS", |range| range.keys)
+        .text("MEMBERS THAT AGREE", |range| range.groups.iter().map(group).collect::<Vec<_>>().join(" | "))
+        .render();
 
     match found.differing_keys.saturating_sub(found.ranges.iter().map(|range| range.keys).sum()) {
-        0 => grid.render(),
-        more => format!("{}and {}\n", grid.render(), counted(more, "later key")),
+        0 => table,
+        more => format!("{table}and {}\n", counted(more, "later key")),
     }
 }
 

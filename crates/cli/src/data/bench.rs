@@ -12,6 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use parking_lot::Mutex;
 use rustix::process::Signal;
+use serde::Serialize;
 use serde_json::json;
 use tokio::sync::mpsc::Receiver;
 use tokio::task::JoinSet;
@@ -26,14 +27,13 @@ use super::load::signals;
 use super::lock::process::Signals;
 use crate::args::{Output, Span, parse_size};
 use crate::exit::{Exit, repeatable};
-use crate::output::{Grid, print_note, report};
+use crate::output::{Table, print_note, report, value_or_dash};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the calls in flight may take after a signal.
 const LAST_CALLS_WAIT: Duration = Duration::from_secs(5);
 /// More than a put needs in the WAL beyond its folder and its value.
 const PUT_OVERHEAD_BYTES: usize = 128;
-const QUANTILES: [(&str, f64); 4] = [("p50_ms", 0.5), ("p90_ms", 0.9), ("p99_ms", 0.99), ("max_ms", 1.0)];
 const MISSING: &str = "keys of the benchmark are missing: a client has deleted them, or a failover has lost them";
 
 #[derive(Debug, Args)]
@@ -106,6 +106,36 @@ struct Bench {
 struct Calls {
     begun: u64,
     succeeded: Latencies,
+}
+
+/// The result for one kind of call.
+#[derive(Serialize)]
+struct Figures {
+    #[serde(skip)]
+    kind: &'static str,
+    calls: u64,
+    per_second: f64,
+    p50_ms: f64,
+    p90_ms: f64,
+    p99_ms: f64,
+    max_ms: f64,
+    failed: u64,
+}
+
+impl Figures {
+    fn of(kind: &'static str, Calls { begun, succeeded }: &Calls, seconds: f64) -> Self {
+        let calls = succeeded.count();
+        Self {
+            kind,
+            calls,
+            per_second: calls as f64 / seconds,
+            p50_ms: succeeded.quantile_ms(0.5),
+            p90_ms: succeeded.quantile_ms(0.9),
+            p99_ms: succeeded.quantile_ms(0.99),
+            max_ms: succeeded.quantile_ms(1.0),
+            failed: begun - calls,
+        }
+    }
 }
 
 /// SIGINT and SIGTERM, and unless they are ignored as under `nohup`, SIGHUP and SIGQUIT.
@@ -284,23 +314,23 @@ impl Bench {
     }
 
     fn print(&self, output: Output, seconds: f64) -> Result<Exit> {
-        let mut grid = Grid::new(&["KIND", ">CALLS", ">PER SECOND", ">P50", ">P90", ">P99", ">MAX", ">FAILED"]);
-        let mut json = json!({ "seconds": seconds });
+        let rows: Vec<_> = self.totals.lock().iter().map(|(kind, calls)| Figures::of(kind, calls, seconds)).collect();
 
-        for (&kind, Calls { begun, succeeded: latencies }) in &*self.totals.lock() {
-            let calls = latencies.count();
-            let failed = begun - calls;
-            let rate = calls as f64 / seconds;
-            let mut cells = vec![kind.to_owned(), calls.to_string(), format!("{rate:.0}")];
-            json[kind] = json!({ "calls": calls, "per_second": rate, "failed": failed });
-            for (name, share) in QUANTILES {
-                let ms = latencies.quantile_ms(share);
-                cells.push(if calls > 0 { format!("{ms:.2} ms") } else { "-".to_owned() });
-                json[kind][name] = ms.into();
-            }
-            cells.push(failed.to_string());
-            grid.row(cells);
+        let latency = |row: &Figures, ms: f64| value_or_dash((row.calls > 0).then(|| format!("{ms:.2} ms")));
+        let table = Table::of(&rows)
+            .text("KIND", |row| row.kind)
+            .number("CALLS", |row| row.calls)
+            .number("PER SECOND", |row| format!("{:.0}", row.per_second))
+            .number("P50", |row| latency(row, row.p50_ms))
+            .number("P90", |row| latency(row, row.p90_ms))
+            .number("P99", |row| latency(row, row.p99_ms))
+            .number("MAX", |row| latency(row, row.max_ms))
+            .number("FAILED", |row| row.failed);
+
+        let mut json = json!({ "seconds": seconds });
+        for row in &rows {
+            json[row.kind] = json!(row);
         }
-        report(output, &grid.render(), &json)
+        report(output, &table.render(), &json)
     }
 }

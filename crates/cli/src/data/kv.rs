@@ -26,7 +26,7 @@ use crate::data::txn;
 use crate::data::undo::advice::{SEPARATE_ATTEMPTS, UndoAdvice};
 use crate::exit::{Exit, UsageError, repeatable};
 use crate::output::{
-    Grid, JsonPosition, counted, insert_bytes, json_line, print, print_bytes, print_json, print_note, report,
+    JsonPosition, Table, counted, insert_bytes, json_line, print, print_bytes, print_json, print_note, report,
     value_text,
 };
 
@@ -336,16 +336,12 @@ fn rows_text(output: Output, rows: &[Entry], first: bool, key_chars_max: usize) 
     match output {
         Output::Table if rows.is_empty() => Ok(String::new()),
         Output::Table => {
-            let mut grid = Grid::new(&["KEY", "VERSION", ">BYTES", "VALUE"]);
-            for entry in rows {
-                grid.row(vec![
-                    escape(&entry.key, key_chars_max),
-                    entry.version.to_string(),
-                    entry.value.len().to_string(),
-                    value_text(&entry.value, VALUE_CHARS_MAX),
-                ]);
-            }
-            let text = grid.render();
+            let text = Table::of(rows)
+                .text("KEY", |entry| escape(&entry.key, key_chars_max))
+                .text("VERSION", |entry| entry.version)
+                .number("BYTES", |entry| entry.value.len())
+                .text("VALUE", |entry| value_text(&entry.value, VALUE_CHARS_MAX))
+                .render();
             let body = text.split_once('\n').map_or("", |(_, body)| body);
             Ok(if first { text } else { body.to_owned() })
         }

@@ -12,7 +12,7 @@ use understudy_types::millis;
 use crate::args::{Output, Ttl, parse_lease, parse_lease_ttl};
 use crate::data::kv::outcome::span_text;
 use crate::exit::Exit;
-use crate::output::{Grid, JsonPosition, duration_text, fields, insert_bytes, or_dash, print_note, report};
+use crate::output::{JsonPosition, Table, duration_text, fields, insert_bytes, or_dash, print_note, report};
 
 #[derive(Debug, Subcommand)]
 pub enum LeaseCommand {
@@ -137,11 +137,13 @@ fn table(leases: &[LeaseInfo]) -> String {
     if leases.is_empty() {
         return "no leases\n".to_owned();
     }
-    let mut grid = Grid::new(&["LEASE", ">TTL", ">REMAINING", "USER"]);
-    for it in leases {
-        grid.row(vec![it.id.to_string(), duration_text(it.ttl), duration_text(it.remaining), or_dash(&it.user)]);
-    }
-    grid.render()
+
+    Table::of(leases)
+        .text("LEASE", |lease| lease.id)
+        .number("TTL", |lease| duration_text(lease.ttl))
+        .number("REMAINING", |lease| duration_text(lease.remaining))
+        .text("USER", |lease| or_dash(&lease.user))
+        .render()
 }
 
 fn lease_json(lease: &LeaseInfo) -> Value {

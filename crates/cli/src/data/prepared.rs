@@ -8,7 +8,7 @@ use understudy_types::{GlobalId, millis};
 use crate::args::{Output, WriteArgs};
 use crate::data::kv::outcome::{print_commit, reported};
 use crate::exit::Exit;
-use crate::output::{Grid, JsonPosition, duration_text, or_dash, print, print_json, time_text};
+use crate::output::{JsonPosition, Table, duration_text, or_dash, print, print_json, time_text};
 
 #[derive(Debug, Subcommand)]
 pub enum PreparedCommand {
@@ -42,19 +42,26 @@ pub async fn run(client: &Client, output: Output, command: PreparedCommand) -> a
 async fn list(client: &Client, output: Output) -> anyhow::Result<Exit> {
     let all = client.prepared().await?;
     match output {
-        Output::Table if all.is_empty() => print("no prepared transactions\n")?,
-        Output::Table => {
-            let mut grid = Grid::new(&["GLOBAL ID", ">AGE", "USER", "POSITION", ">WRITES", ">READS", "PREPARED"]);
-            for it in &all {
-                let (id, age, position) = (it.global_id.to_string(), duration_text(it.age), it.position.to_string());
-                let (writes, reads) = (it.writes.to_string(), it.reads.to_string());
-                grid.row(vec![id, age, or_dash(&it.user), position, writes, reads, time_text(it.time)]);
-            }
-            print(&grid.render())?;
-        }
+        Output::Table => print(&table(&all))?,
         Output::Json => print_json(&all.iter().map(prepared_json).collect::<Value>())?,
     }
     Ok(Exit::Done)
+}
+
+fn table(transactions: &[Prepared]) -> String {
+    if transactions.is_empty() {
+        return "no prepared transactions\n".to_owned();
+    }
+
+    Table::of(transactions)
+        .text("GLOBAL ID", |txn| &txn.global_id)
+        .number("AGE", |txn| duration_text(txn.age))
+        .text("USER", |txn| or_dash(&txn.user))
+        .text("POSITION", |txn| txn.position)
+        .number("WRITES", |txn| txn.writes)
+        .number("READS", |txn| txn.reads)
+        .text("PREPARED", |txn| time_text(txn.time))
+        .render()
 }
 
 fn prepared_json(prepared: &Prepared) -> Value {

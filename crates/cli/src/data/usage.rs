@@ -12,7 +12,7 @@ use understudy_client::{Client, ClientError};
 use super::kv::key_of;
 use crate::args::{KeyArgs, Output};
 use crate::exit::Exit;
-use crate::output::{Grid, bytes_text, counted, insert_bytes, one_line, or_dash, print_note, report, value_or_dash};
+use crate::output::{Table, bytes_text, counted, insert_bytes, one_line, or_dash, print_note, report, value_or_dash};
 
 const NAME_CHARS_MAX: usize = 70;
 /// JSON has more of both.
@@ -84,17 +84,29 @@ pub fn totals_line(status: &v1::StatusResponse) -> Option<String> {
     let member = measured.max_by_key(|member| (member.name == status.primary, member.apply_lsn))?;
     let usage = member.usage?;
 
-    let [keys, live, history] = amount_cells(usage.data);
+    let keys = key_count_text(usage.data);
+    let live = live_text(usage.data);
+    let history = history_text(usage.data);
     let noun = if keys == "1" { "key" } else { "keys" };
     let [store, wal] = [usage.store_bytes, usage.wal_bytes].map(bytes_text);
     Some(format!("{keys} {noun}, {live} live, {history} history; on {}: store {store}, WAL {wal}", member.name))
 }
 
-fn amount_cells(amount: Option<v1::DataAmount>) -> [String; 3] {
-    let Some(amount) = amount else { return ["-"; 3].map(str::to_owned) };
-    let mark = if amount.estimated { "~" } else { "" };
-    let keys = if amount.estimated { three_digits(amount.keys) } else { amount.keys };
-    [keys.to_string(), bytes_text(amount.bytes), bytes_text(amount.history_bytes)].map(|text| format!("{mark}{text}"))
+fn key_count_text(amount: Option<v1::DataAmount>) -> String {
+    marked(amount, |amount| if amount.estimated { three_digits(amount.keys) } else { amount.keys }.to_string())
+}
+
+fn live_text(amount: Option<v1::DataAmount>) -> String {
+    marked(amount, |amount| bytes_text(amount.bytes))
+}
+
+fn history_text(amount: Option<v1::DataAmount>) -> String {
+    marked(amount, |amount| bytes_text(amount.history_bytes))
+}
+
+/// A figure of the amount, with a mark if it is an estimate.
+fn marked(amount: Option<v1::DataAmount>, figure: impl Fn(v1::DataAmount) -> String) -> String {
+    value_or_dash(amount.map(|amount| format!("{}{}", if amount.estimated { "~" } else { "" }, figure(amount))))
 }
 
 /// More digits would claim a precision that an estimate does not have.
@@ -104,48 +116,55 @@ fn three_digits(number: u64) -> u64 {
 }
 
 fn keys_text(usage: &v1::KeyUsageResponse) -> String {
-    let mut parts = Grid::new(&["NAME", ">KEYS", ">LIVE", ">HISTORY"]);
-    let mut row = |name: String, amount| parts.row([name].into_iter().chain(amount_cells(amount)).collect());
-    for part in &usage.parts {
-        row(escape(&part.name, NAME_CHARS_MAX), part.amount);
-    }
+    let mut rows: Vec<_> = usage.parts.iter().map(|part| (escape(&part.name, NAME_CHARS_MAX), part.amount)).collect();
     if usage.other.is_some_and(|other| other.bytes > 0 || other.history_bytes > 0) {
-        row("(other names)".to_owned(), usage.other);
+        rows.push(("(other names)".to_owned(), usage.other));
     }
-    row(format!("(total on {})", usage.answered_by), usage.total);
+    rows.push((format!("(total on {})", usage.answered_by), usage.total));
 
-    let mut text = parts.render();
+    let mut text = Table::of(&rows)
+        .text("NAME", |(name, _)| name)
+        .number("KEYS", |(_, amount)| key_count_text(*amount))
+        .number("LIVE", |(_, amount)| live_text(*amount))
+        .number("HISTORY", |(_, amount)| history_text(*amount))
+        .render();
     let is_estimate = usage.total.is_some_and(|total| total.estimated);
     if is_estimate {
         text += "~ marks an estimate; --exact counts\n";
     }
 
     if !usage.largest_values.is_empty() {
-        let mut values = Grid::new(&[if is_estimate { "LARGEST VALUES SEEN" } else { "LARGEST VALUES" }, ">SIZE"]);
-        for value in usage.largest_values.iter().take(VALUES_SHOWN_MAX) {
-            values.row(vec![escape(&value.key, NAME_CHARS_MAX), bytes_text(value.bytes)]);
-        }
+        let header = if is_estimate { "LARGEST VALUES SEEN" } else { "LARGEST VALUES" };
+        let values = Table::of(usage.largest_values.iter().take(VALUES_SHOWN_MAX))
+            .text(header, |value| escape(&value.key, NAME_CHARS_MAX))
+            .number("SIZE", |value| bytes_text(value.bytes));
         text += &format!("\n{}", values.render());
     }
     text
 }
 
 fn nodes_text(nodes: &[v1::MemberUsage]) -> String {
-    let mut grid = Grid::new(&["NODE", ">LIVE", ">HISTORY", ">STORE", ">WAL", ">FREE", "WAL IS KEPT FOR"]);
-    let mut problems = String::new();
-    for node in nodes {
-        let [_, live, history] = amount_cells(node.usage.and_then(|usage| usage.data));
-        let sizes = [node.usage.map(|it| it.store_bytes), node.usage.map(|it| it.wal_bytes), node.disk_free_bytes];
-        let [store, wal, free] = sizes.map(|bytes| value_or_dash(bytes.map(bytes_text)));
-        let holders = node.wal_holders.iter().take(HOLDERS_SHOWN_MAX);
-        let holders: Vec<String> = holders.map(|it| format!("{} {}", it.name, bytes_text(it.bytes))).collect();
-        grid.row(vec![node.name.clone(), live, history, store, wal, free, or_dash(&holders.join(", "))]);
+    let size = |bytes: Option<u64>| value_or_dash(bytes.map(bytes_text));
+    let mut text = Table::of(nodes)
+        .text("NODE", |node| &node.name)
+        .number("LIVE", |node| live_text(node.usage.and_then(|usage| usage.data)))
+        .number("HISTORY", |node| history_text(node.usage.and_then(|usage| usage.data)))
+        .number("STORE", |node| size(node.usage.map(|usage| usage.store_bytes)))
+        .number("WAL", |node| size(node.usage.map(|usage| usage.wal_bytes)))
+        .number("FREE", |node| size(node.disk_free_bytes))
+        .text("WAL IS KEPT FOR", holders_text)
+        .render();
 
-        if !node.problem.is_empty() {
-            problems += &format!("{} {}; this is its last report\n", node.name, one_line(&node.problem));
-        }
+    for node in nodes.iter().filter(|node| !node.problem.is_empty()) {
+        text += &format!("{} {}; this is its last report\n", node.name, one_line(&node.problem));
     }
-    grid.render() + &problems
+    text
+}
+
+fn holders_text(node: &v1::MemberUsage) -> String {
+    let holders = node.wal_holders.iter().take(HOLDERS_SHOWN_MAX);
+    let holders: Vec<String> = holders.map(|it| format!("{} {}", it.name, bytes_text(it.bytes))).collect();
+    or_dash(&holders.join(", "))
 }
 
 fn keys_json(usage: &v1::KeyUsageResponse) -> Value {
@@ -174,9 +193,10 @@ mod tests {
 
     #[test]
     fn only_estimates_are_marked_and_rounded() {
+        let cells = |amount| [key_count_text(amount), live_text(amount), history_text(amount)];
         let exact = v1::DataAmount { keys: 19_987_654, bytes: 7, history_bytes: 0, estimated: false };
-        assert_eq!(amount_cells(Some(exact)), ["19987654", "7 B", "0 B"]);
-        assert_eq!(amount_cells(Some(v1::DataAmount { estimated: true, ..exact })), ["~20000000", "~7 B", "~0 B"]);
+        assert_eq!(cells(Some(exact)), ["19987654", "7 B", "0 B"]);
+        assert_eq!(cells(Some(v1::DataAmount { estimated: true, ..exact })), ["~20000000", "~7 B", "~0 B"]);
         assert_eq!([0, 999, 1_234].map(three_digits), [0, 999, 1_230]);
     }
 }

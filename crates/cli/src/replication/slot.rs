@@ -10,7 +10,9 @@ use crate::args::{KEY_FLAGS, KeySetArgs, Output, parse_position};
 use crate::cluster::history;
 use crate::data::kv::range::{ranges_cell, ranges_json, ranges_of, to_wire};
 use crate::exit::Exit;
-use crate::output::{Grid, bytes_text, duration_text, one_line, position_text, report, report_unchanged};
+use crate::output::{
+    Table, bytes_text, duration_text, one_line, position_text, report, report_unchanged, value_or_dash,
+};
 
 #[derive(Debug, Subcommand)]
 pub enum SlotCommand {
@@ -124,26 +126,21 @@ fn table(slots: &[v1::Slot]) -> String {
     if slots.is_empty() {
         return "no slots\n".to_owned();
     }
-    let mut grid = Grid::new(&["SLOT", "KIND", "KEYS", "CONFIRMED", "WAL", ">RETAINED", ">SAFE", "CONSUMER"]);
+
+    let size =
+        |slot: &v1::Slot, bytes| value_or_dash((slot.wal_status() != v1::WalStatus::Lost).then(|| bytes_text(bytes)));
+    let table = Table::of(slots)
+        .text("SLOT", |slot| &slot.name)
+        .text("KIND", |slot| kind_text(slot.kind(), slot.temporary))
+        .text("KEYS", |slot| ranges_cell(&slot.keys))
+        .text("CONFIRMED", |slot| position_text(slot.confirmed))
+        .text("WAL", |slot| slot.wal_status())
+        .number("RETAINED", |slot| size(slot, slot.retained_bytes))
+        .number("SAFE", |slot| size(slot, slot.safe_wal_bytes))
+        .text("CONSUMER", consumer_text);
+
     let mut remarks = String::new();
     for slot in slots {
-        let is_lost = slot.wal_status() == v1::WalStatus::Lost;
-        let size = |bytes| if is_lost { "-".to_owned() } else { bytes_text(bytes) };
-        let consumer = match slot.idle.and_then(convert::duration) {
-            _ if slot.active => slot.active_by.clone(),
-            Some(idle) => format!("none for {}", duration_text(idle)),
-            None => "none".to_owned(),
-        };
-        grid.row(vec![
-            slot.name.clone(),
-            kind_text(slot.kind(), slot.temporary),
-            ranges_cell(&slot.keys),
-            position_text(slot.confirmed),
-            slot.wal_status().to_string(),
-            size(slot.retained_bytes),
-            size(slot.safe_wal_bytes),
-            consumer,
-        ]);
         if let Some(cause) = cause_of_loss(slot.invalidation_reason()) {
             let way = if slot.subscriber.is_empty() {
                 "can only be dropped"
@@ -153,7 +150,15 @@ fn table(slots: &[v1::Slot]) -> String {
             remarks += &format!("\nslot {} is lost, and {way}: {cause}", one_line(&slot.name));
         }
     }
-    format!("{}{remarks}{}", grid.render(), if remarks.is_empty() { "" } else { "\n" })
+    format!("{}{remarks}{}", table.render(), if remarks.is_empty() { "" } else { "\n" })
+}
+
+fn consumer_text(slot: &v1::Slot) -> String {
+    match slot.idle.and_then(convert::duration) {
+        _ if slot.active => slot.active_by.clone(),
+        Some(idle) => format!("none for {}", duration_text(idle)),
+        None => "none".to_owned(),
+    }
 }
 
 fn cause_of_loss(reason: v1::InvalidationReason) -> Option<&'static str> {

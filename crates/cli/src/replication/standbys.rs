@@ -8,34 +8,20 @@ use understudy_client::Client;
 use crate::args::Output;
 use crate::exit::Exit;
 use crate::output::{
-    Grid, bytes_text, lsn_text, millis_text, one_line, or_dash, position_text, print, print_json, value_or_dash,
+    Table, bytes_text, lsn_text, millis_text, one_line, or_dash, position_text, print, print_json, value_or_dash,
 };
-
-/// Without these columns, both tables fit into a terminal.
-const WIDE_COLUMNS: [&str; 11] = [
-    "ADDRESS",
-    "SENT",
-    "WRITE",
-    "FLUSH",
-    "APPLY",
-    "PRIORITY",
-    "SINCE",
-    "REPLY",
-    "CONNECTED FROM",
-    "SCANS FROM",
-    "START",
-];
 
 pub async fn run(client: &Client, output: Output, is_wide: bool) -> anyhow::Result<Exit> {
     let replication = client.replication().await?;
     match output {
-        Output::Table => print(&text(&replication, if is_wide { &[] } else { &WIDE_COLUMNS }))?,
+        Output::Table => print(&text(&replication, is_wide))?,
         Output::Json => print_json(&replication)?,
     }
     Ok(Exit::Done)
 }
 
-fn text(replication: &v1::ReplicationResponse, hidden: &[&str]) -> String {
+/// Unless `is_wide`, both tables fit into a terminal.
+fn text(replication: &v1::ReplicationResponse, is_wide: bool) -> String {
     let mut out = format!(
         "primary {}, timeline {}: end {}, flushed {}, safe {}\n",
         replication.primary,
@@ -48,51 +34,8 @@ fn text(replication: &v1::ReplicationResponse, hidden: &[&str]) -> String {
         out.push_str("no standbys\n");
         return out;
     }
-    let mut grid = Grid::new(&[
-        "STANDBY",
-        "ADDRESS",
-        "STATE",
-        "SENT",
-        "WRITE",
-        "FLUSH",
-        "APPLY",
-        ">WRITE LAG",
-        ">FLUSH LAG",
-        ">APPLY LAG",
-        "SYNC",
-        ">PRIORITY",
-        "SINCE",
-        "REPLY",
-        "CONNECTED FROM",
-        "SCANS FROM",
-    ]);
-    for standby in &replication.standbys {
-        let lag = |bytes: u64, time: Option<Duration>| match (has_reported(standby), time) {
-            (false, _) => "-".to_owned(),
-            (true, None) => bytes_text(bytes),
-            (true, Some(time)) => format!("{}, {}", bytes_text(bytes), lag_text(time)),
-        };
-        grid.row(vec![
-            standby.name.clone(),
-            standby.address.clone(),
-            state_text(standby),
-            lsn_text(standby.sent_lsn),
-            lsn_text(standby.write_lsn),
-            lsn_text(standby.flush_lsn),
-            lsn_text(standby.apply_lsn),
-            lag(standby.write_lag_bytes, standby.write_lag.and_then(convert::duration)),
-            lag(standby.flush_lag_bytes, standby.flush_lag.and_then(convert::duration)),
-            lag(standby.apply_lag_bytes, standby.apply_lag.and_then(convert::duration)),
-            or_dash(&standby.sync_state().to_string()),
-            standby.sync_priority.to_string(),
-            value_or_dash(standby.since),
-            value_or_dash(standby.reply_time),
-            or_dash(&standby.remote_address),
-            lsn_text(standby.scans_from_lsn),
-        ]);
-    }
-    grid.hide(hidden);
-    out.push_str(&grid.render());
+
+    out.push_str(&standbys_text(&replication.standbys, is_wide));
     for standby in replication.standbys.iter().filter(|standby| standby.damaged) {
         out.push_str(&format!(
             "{}: its WAL may lack acknowledged commits, so it does not count in elections\n",
@@ -101,9 +44,45 @@ fn text(replication: &v1::ReplicationResponse, hidden: &[&str]) -> String {
     }
     if !replication.receivers.is_empty() {
         out.push('\n');
-        out.push_str(&receivers_text(&replication.receivers, hidden));
+        out.push_str(&receivers_text(&replication.receivers, is_wide));
     }
     out
+}
+
+fn standbys_text(standbys: &[v1::StandbyStatus], is_wide: bool) -> String {
+    let lag = |standby: &v1::StandbyStatus, bytes: u64, time: Option<_>| match time.and_then(convert::duration) {
+        _ if !has_reported(standby) => "-".to_owned(),
+        None => bytes_text(bytes),
+        Some(time) => format!("{}, {}", bytes_text(bytes), lag_text(time)),
+    };
+    Table::of(standbys)
+        .text("STANDBY", |standby| &standby.name)
+        .text("ADDRESS", |standby| &standby.address)
+        .only_if(is_wide)
+        .text("STATE", state_text)
+        .text("SENT", |standby| lsn_text(standby.sent_lsn))
+        .only_if(is_wide)
+        .text("WRITE", |standby| lsn_text(standby.write_lsn))
+        .only_if(is_wide)
+        .text("FLUSH", |standby| lsn_text(standby.flush_lsn))
+        .only_if(is_wide)
+        .text("APPLY", |standby| lsn_text(standby.apply_lsn))
+        .only_if(is_wide)
+        .number("WRITE LAG", |standby| lag(standby, standby.write_lag_bytes, standby.write_lag))
+        .number("FLUSH LAG", |standby| lag(standby, standby.flush_lag_bytes, standby.flush_lag))
+        .number("APPLY LAG", |standby| lag(standby, standby.apply_lag_bytes, standby.apply_lag))
+        .text("SYNC", |standby| or_dash(&standby.sync_state().to_string()))
+        .number("PRIORITY", |standby| standby.sync_priority)
+        .only_if(is_wide)
+        .text("SINCE", |standby| value_or_dash(standby.since))
+        .only_if(is_wide)
+        .text("REPLY", |standby| value_or_dash(standby.reply_time))
+        .only_if(is_wide)
+        .text("CONNECTED FROM", |standby| or_dash(&standby.remote_address))
+        .only_if(is_wide)
+        .text("SCANS FROM", |standby| lsn_text(standby.scans_from_lsn))
+        .only_if(is_wide)
+        .render()
 }
 
 pub fn state_text(standby: &v1::StandbyStatus) -> String {
@@ -116,26 +95,22 @@ pub fn state_text(standby: &v1::StandbyStatus) -> String {
     }
 }
 
-fn receivers_text(receivers: &[v1::ReceiverStatus], hidden: &[&str]) -> String {
-    let header = ["RECEIVER", "STATE", "SENDER", "ADDRESS", "START", "SENDER'S END", ">LAST MESSAGE", ">LAST REPLY"];
-    let mut grid = Grid::new(&header);
-    for receiver in receivers {
-        let [message, reply] = [receiver.last_message_ago, receiver.last_reply_ago]
-            .map(|ago| value_or_dash(ago.and_then(convert::duration).map(millis_text)));
-        grid.row(vec![
-            receiver.name.clone(),
-            receiver.state().to_string(),
-            receiver.sender.clone(),
-            or_dash(&receiver.sender_address),
-            position_text(receiver.start),
-            lsn_text(receiver.sender_end_lsn),
-            message,
-            reply,
-        ]);
-    }
-    grid.hide(hidden);
+fn receivers_text(receivers: &[v1::ReceiverStatus], is_wide: bool) -> String {
+    let ago = |time: Option<_>| value_or_dash(time.and_then(convert::duration).map(millis_text));
+    let table = Table::of(receivers)
+        .text("RECEIVER", |receiver| &receiver.name)
+        .text("STATE", |receiver| receiver.state())
+        .text("SENDER", |receiver| &receiver.sender)
+        .text("ADDRESS", |receiver| or_dash(&receiver.sender_address))
+        .only_if(is_wide)
+        .text("START", |receiver| position_text(receiver.start))
+        .only_if(is_wide)
+        .text("SENDER'S END", |receiver| lsn_text(receiver.sender_end_lsn))
+        .number("LAST MESSAGE", |receiver| ago(receiver.last_message_ago))
+        .number("LAST REPLY", |receiver| ago(receiver.last_reply_ago));
+
     let failing = receivers.iter().filter(|receiver| !receiver.problem.is_empty());
-    failing.fold(grid.render(), |out, receiver| format!("{out}{}: {}\n", receiver.name, one_line(&receiver.problem)))
+    failing.fold(table.render(), |out, receiver| format!("{out}{}: {}\n", receiver.name, one_line(&receiver.problem)))
 }
 
 /// Whether the standby has reported a position.
@@ -211,7 +186,7 @@ mod tests {
 
     #[test]
     fn each_standby_has_a_row() {
-        let text = text(&replication(), &[]);
+        let text = text(&replication(), true);
         let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(rows[0].join(" "), "primary a, timeline 3: end 0/020000A0, flushed 0/020000A0, safe 0/020000A0");
         let expected = "b 127.0.0.1:7401 streaming 0/020000A0 0/020000A0 0/020000A0 0/02000000 0 B, 0.3 ms 0 B, 1.2 ms \
@@ -225,7 +200,7 @@ mod tests {
 
     #[test]
     fn the_default_tables_fit_into_80_columns() {
-        let text = text(&replication(), &WIDE_COLUMNS);
+        let text = text(&replication(), false);
         assert!(text.lines().all(|line| line.len() <= 80), "{text}");
         assert!(text.contains("160 B, 12 ms  quorum\n"), "{text}");
     }

@@ -19,7 +19,7 @@ use crate::connect::user_name;
 use crate::data::kv::range::{ranges_cell, ranges_json};
 use crate::exit::{Exit, UsageError};
 use crate::output::{
-    Grid, bytes_text, duration_text, insert_bytes, one_line, position_text, print_note, report, report_unchanged,
+    Table, bytes_text, duration_text, insert_bytes, one_line, position_text, print_note, report, report_unchanged,
     value_or_dash,
 };
 
@@ -129,38 +129,27 @@ fn table(cluster: SystemId, subscriptions: &[v1::Subscription]) -> String {
     if subscriptions.is_empty() {
         return "no subscriptions\n".to_owned();
     }
-    let columns = [
-        "SUBSCRIPTION",
-        "STATE",
-        "KEYS",
-        "APPLIED",
-        ">LAG",
-        ">STALENESS",
-        ">COMMITS",
-        ">CONFLICTS",
-        ">DROPPED",
-        "SOURCE",
-    ];
-    let (mut grid, mut remarks) = (Grid::new(&columns), String::new());
+
+    let table = Table::of(subscriptions)
+        .text("SUBSCRIPTION", |it| &it.name)
+        .text("STATE", |it| it.state())
+        .text("KEYS", |it| ranges_cell(&it.keys))
+        .text("APPLIED", |it| position_text(it.applied))
+        .number("LAG", |it| value_or_dash(it.newest.map(|_| bytes_text(it.lag_bytes))))
+        .number("STALENESS", |it| value_or_dash(it.staleness.and_then(convert::duration).map(duration_text)))
+        .number("COMMITS", |it| it.applied_commits)
+        .number("CONFLICTS", |it| it.conflicts)
+        .number("DROPPED", |it| it.dropped_changes)
+        .text("SOURCE", |it| it.source.as_ref().map(|source| source.endpoints.join(",")).unwrap_or_default());
+
+    let mut remarks = String::new();
     for it in subscriptions {
-        grid.row(vec![
-            it.name.clone(),
-            it.state().to_string(),
-            ranges_cell(&it.keys),
-            position_text(it.applied),
-            value_or_dash(it.newest.map(|_| bytes_text(it.lag_bytes))),
-            value_or_dash(it.staleness.and_then(convert::duration).map(duration_text)),
-            it.applied_commits.to_string(),
-            it.conflicts.to_string(),
-            it.dropped_changes.to_string(),
-            it.source.as_ref().map(|source| source.endpoints.join(",")).unwrap_or_default(),
-        ]);
         let remark = remark(cluster, it);
         if !remark.is_empty() {
             remarks += &format!("\n{}", one_line(&format!("{}: {remark}", it.name)));
         }
     }
-    format!("{}{remarks}{}", grid.render(), if remarks.is_empty() { "" } else { "\n" })
+    format!("{}{remarks}{}", table.render(), if remarks.is_empty() { "" } else { "\n" })
 }
 
 /// Empty if there is nothing to say.

@@ -8,7 +8,7 @@ use understudy_types::RequestId;
 
 use crate::args::{Output, parse_request_id};
 use crate::exit::Exit;
-use crate::output::{Grid, bytes_text, lsn_text, millis_text, or_dash, print, print_json, value_or_dash};
+use crate::output::{Table, bytes_text, lsn_text, millis_text, or_dash, print, print_json, value_or_dash};
 use crate::replication::standbys::{has_reported, state_text};
 
 #[derive(Debug, Args)]
@@ -82,21 +82,17 @@ fn list_text(replication: &v1::ReplicationResponse) -> String {
         out.push_str(&format!("{name:<10}{value}\n"));
     }
     if !replication.standbys.is_empty() {
-        let mut grid = Grid::new(&["STANDBY", "SYNC", ">PRIORITY", "STATE", "WRITE", "FLUSH", "APPLY"]);
-        for standby in &replication.standbys {
-            let at = |lsn: u64| if has_reported(standby) { lsn_text(lsn) } else { "-".to_owned() };
-            grid.row(vec![
-                standby.name.clone(),
-                standby.sync_state().to_string(),
-                standby.sync_priority.to_string(),
-                state_text(standby),
-                at(standby.write_lsn),
-                at(standby.flush_lsn),
-                at(standby.apply_lsn),
-            ]);
-        }
+        let at = |standby: &v1::StandbyStatus, lsn: u64| value_or_dash(has_reported(standby).then(|| lsn_text(lsn)));
+        let table = Table::of(&replication.standbys)
+            .text("STANDBY", |standby| &standby.name)
+            .text("SYNC", |standby| standby.sync_state())
+            .number("PRIORITY", |standby| standby.sync_priority)
+            .text("STATE", state_text)
+            .text("WRITE", |standby| at(standby, standby.write_lsn))
+            .text("FLUSH", |standby| at(standby, standby.flush_lsn))
+            .text("APPLY", |standby| at(standby, standby.apply_lsn));
         out.push('\n');
-        out.push_str(&grid.render());
+        out.push_str(&table.render());
     }
     if !replication.sync_waits.is_empty() {
         out.push('\n');
@@ -128,16 +124,14 @@ fn waiting_text(waiting: &v1::WaitingResponse) -> String {
     if waiting.total == 0 {
         return format!("no commits are waiting on {}\n", waiting.answered_by);
     }
-    let mut grid = Grid::new(&["POSITION", "LEVEL", ">WAITED", "REQUEST ID", "WAITS FOR"]);
-    for commit in &waiting.commits {
-        grid.row(vec![
-            format!("{}@{}", lsn_text(commit.lsn), commit.timeline),
-            commit.level().to_string(),
-            value_or_dash(commit.waited.and_then(convert::duration).map(millis_text)),
-            or_dash(&commit.request_id),
-            commit.why.clone(),
-        ]);
-    }
+
+    let table = Table::of(&waiting.commits)
+        .text("POSITION", |commit| format!("{}@{}", lsn_text(commit.lsn), commit.timeline))
+        .text("LEVEL", |commit| commit.level())
+        .number("WAITED", |commit| value_or_dash(commit.waited.and_then(convert::duration).map(millis_text)))
+        .text("REQUEST ID", |commit| or_dash(&commit.request_id))
+        .text("WAITS FOR", |commit| &commit.why);
+
     let shown = waiting.commits.len() as u64;
     let more = if shown < waiting.total { format!(" ({shown} shown)") } else { String::new() };
     format!(
@@ -145,7 +139,7 @@ fn waiting_text(waiting: &v1::WaitingResponse) -> String {
         waiting.total,
         waiting.answered_by,
         value_or_dash(waiting.oldest_waiting.and_then(convert::duration).map(millis_text)),
-        grid.render()
+        table.render()
     )
 }
 

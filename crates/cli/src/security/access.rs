@@ -14,7 +14,7 @@ use crate::args::{Global, Output};
 use crate::connect::{self, Connection};
 use crate::exit::Exit;
 use crate::input::read_text;
-use crate::output::{fields, or_dash, print_note, report};
+use crate::output::{fields, or_dash, print_note, report, yes_or_no};
 
 pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Exit> {
     let output = global.output;
@@ -89,7 +89,7 @@ pub async fn who_am_i(client: &Client, output: Output) -> anyhow::Result<Exit> {
             ("roles", or_dash(&me.roles.join(", "))),
             ("method", or_dash(&me.method)),
             ("address", me.address.clone()),
-            ("TLS", if me.tls { "yes" } else { "no" }.to_owned()),
+            ("TLS", yes_or_no(me.tls).to_owned()),
             ("access control", if me.enabled { "on" } else { "off" }.to_owned()),
             ("durability", user::level_text(me.default_durability())),
         ],

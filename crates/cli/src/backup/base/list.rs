@@ -1,10 +1,10 @@
 //! The text of `understudy backup list`.
 
 use understudy_api::v1;
-use understudy_types::{Position, command_for};
+use understudy_types::command_for;
 
-use super::{position_text, unreadable_text};
-use crate::output::{Grid, bytes_text, lsn_text, one_line, or_dash, value_or_dash};
+use super::unreadable_text;
+use crate::output::{Table, bytes_text, lsn_text, one_line, or_dash, position_text, value_or_dash};
 
 pub fn list_text(list: &v1::ListBackupsResponse) -> String {
     let restorable = list.restorable.as_ref();
@@ -24,24 +24,21 @@ fn backups_text(list: &v1::ListBackupsResponse) -> String {
         let create = command_for(cluster, "backup create");
         return format!("no backups in {}; unless a scheduled one is running, run \"{create}\"\n", one_line(&list.url));
     }
-    let mut grid = Grid::new(&["BACKUP", "NODE", "POSITION", "LAST COMMIT", ">SIZE", ">FILES", "END", "LABEL"]);
-    for backup in &list.backups {
-        grid.row(vec![
-            backup.id.clone(),
-            backup.node.clone(),
-            position_text(backup),
-            value_or_dash(backup.last_commit_time),
-            bytes_text(backup.bytes),
-            backup.files.to_string(),
-            value_or_dash(backup.end_time),
-            or_dash(&backup.label),
-        ]);
-    }
+
+    let table = Table::of(&list.backups)
+        .text("BACKUP", |backup| &backup.id)
+        .text("NODE", |backup| &backup.node)
+        .text("POSITION", |backup| position_text(backup.position))
+        .text("LAST COMMIT", |backup| value_or_dash(backup.last_commit_time))
+        .number("SIZE", |backup| bytes_text(backup.bytes))
+        .number("FILES", |backup| backup.files)
+        .text("END", |backup| value_or_dash(backup.end_time))
+        .text("LABEL", |backup| or_dash(&backup.label));
 
     let flawed = list.backups.iter().filter(|backup| !backup.problem.is_empty());
     let problems: String =
         flawed.map(|it| format!("do not rely on {}: {}\n", one_line(&it.id), one_line(&it.problem))).collect();
-    grid.render() + &problems
+    table.render() + &problems
 }
 
 fn spans_text(restorable: &v1::Restorable) -> String {
@@ -64,12 +61,12 @@ fn spans_text(restorable: &v1::Restorable) -> String {
 }
 
 fn restore_points_text(restorable: &v1::Restorable) -> String {
-    let mut grid = Grid::new(&["RESTORE POINT", "POSITION", "TIME"]);
-    for point in &restorable.restore_points {
-        let position = value_or_dash(point.position.map(Position::from));
-        grid.row(vec![point.name.clone(), position, value_or_dash(point.time)]);
-    }
-    let table = if restorable.restore_points.is_empty() { String::new() } else { grid.render() };
+    let table = Table::of(&restorable.restore_points)
+        .text("RESTORE POINT", |point| &point.name)
+        .text("POSITION", |point| position_text(point.position))
+        .text("TIME", |point| value_or_dash(point.time));
+    let table = if restorable.restore_points.is_empty() { String::new() } else { table.render() };
+
     let partial =
         "only the newest WAL was searched for restore points and damage; a longer --search-time may find more\n";
     table + if restorable.partial { partial } else { "" }
@@ -80,15 +77,12 @@ fn clusters_text(restorable: &v1::Restorable) -> String {
     if restorable.clusters.len() < 2 && restorable.clusters.iter().all(|cluster| cluster.parent_system_id.is_empty()) {
         return String::new();
     }
-    let mut grid = Grid::new(&["CLUSTER", "DESCENDS FROM", "AT", "NEWEST BACKUP"]);
-    for cluster in &restorable.clusters {
-        let mark = if cluster.system_id == restorable.system_id { " (this one)" } else { "" };
-        grid.row(vec![
-            format!("{}{mark}", cluster.system_id),
-            or_dash(&cluster.parent_system_id),
-            value_or_dash(cluster.parent_position.map(Position::from)),
-            value_or_dash(cluster.newest_backup_time),
-        ]);
-    }
-    grid.render()
+
+    let mark = |system_id: &str| if system_id == restorable.system_id { " (this one)" } else { "" };
+    Table::of(&restorable.clusters)
+        .text("CLUSTER", |cluster| format!("{}{}", cluster.system_id, mark(&cluster.system_id)))
+        .text("DESCENDS FROM", |cluster| or_dash(&cluster.parent_system_id))
+        .text("AT", |cluster| position_text(cluster.parent_position))
+        .text("NEWEST BACKUP", |cluster| value_or_dash(cluster.newest_backup_time))
+        .render()
 }

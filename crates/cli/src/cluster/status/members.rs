@@ -6,50 +6,28 @@ use std::time::Duration;
 use understudy_api::status::is_heard;
 use understudy_api::{convert, v1};
 
-use crate::output::{Grid, bytes_text, duration_text, lsn_text, millis_text, or_dash, value_or_dash};
+use crate::output::{Table, bytes_text, duration_text, lsn_text, millis_text, or_dash, value_or_dash};
 
 pub(super) fn members(status: &v1::StatusResponse) -> String {
-    let header = [
-        "MEMBER",
-        "ADDRESS",
-        "ROLE",
-        "STATE",
-        ">TL",
-        "WRITE",
-        "FLUSH",
-        "APPLY",
-        ">LAG",
-        ">FREE",
-        "SYNC",
-        "RAFT",
-        ">LAST SEEN",
-    ];
-    let mut grid = Grid::new(&header);
     let mut members: Vec<&v1::MemberStatus> = status.members.iter().collect();
     members.sort_by_key(|member| &member.name);
-    for member in members {
-        let known = is_heard(member);
-        grid.row(vec![
-            member.name.clone(),
-            member.address.clone(),
-            member.role().to_string(),
-            state(member),
-            if member.timeline == 0 { "-".to_owned() } else { member.timeline.to_string() },
-            lsn_text(member.write_lsn),
-            lsn_text(member.flush_lsn),
-            lsn_text(member.apply_lsn),
-            if known { bytes_text(member.lag_bytes) } else { "-".to_owned() },
-            value_or_dash(member.disk_free_bytes.map(bytes_text)),
-            or_dash(&member.sync_state().to_string()),
-            or_dash(&member.raft_role().to_string()),
-            if member.name == status.answered_by {
-                "-".to_owned()
-            } else {
-                last_seen(member.heard_ago.and_then(convert::duration))
-            },
-        ]);
-    }
-    grid.render()
+
+    let heard_ago = |member: &v1::MemberStatus| member.heard_ago.filter(|_| member.name != status.answered_by);
+    Table::of(members)
+        .text("MEMBER", |member| &member.name)
+        .text("ADDRESS", |member| &member.address)
+        .text("ROLE", |member| member.role())
+        .text("STATE", state)
+        .number("TL", |member| value_or_dash((member.timeline != 0).then_some(member.timeline)))
+        .text("WRITE", |member| lsn_text(member.write_lsn))
+        .text("FLUSH", |member| lsn_text(member.flush_lsn))
+        .text("APPLY", |member| lsn_text(member.apply_lsn))
+        .number("LAG", |member| value_or_dash(is_heard(member).then(|| bytes_text(member.lag_bytes))))
+        .number("FREE", |member| value_or_dash(member.disk_free_bytes.map(bytes_text)))
+        .text("SYNC", |member| or_dash(&member.sync_state().to_string()))
+        .text("RAFT", |member| or_dash(&member.raft_role().to_string()))
+        .number("LAST SEEN", |member| last_seen(heard_ago(member).and_then(convert::duration)))
+        .render()
 }
 
 /// The version and commit that the members run, with their names if they differ. `None` if no member reports them.

@@ -9,7 +9,7 @@ use understudy_client::{Item, StepResult};
 use super::parse::Label;
 use crate::data::kv::KEY_CHARS_MAX;
 use crate::data::kv::item::item_json;
-use crate::output::{Grid, counted, insert_bytes, quoted_value};
+use crate::output::{Table, counted, insert_bytes, quoted_value};
 
 /// Longer values are complete only in JSON.
 const VALUE_CHARS_MAX: usize = 200;
@@ -20,17 +20,28 @@ impl Label {
     }
 }
 
+struct Row {
+    step: String,
+    key: String,
+    result: String,
+}
+
 /// A row for each step that ran, and below it one for each key that it returned. Empty if no step ran.
 pub fn table(txn: &Label, succeeded: bool, results: &[StepResult]) -> String {
     if results.is_empty() {
         return String::new();
     }
-    let mut grid = Grid::new(&["STEP", "KEY", "RESULT"]);
-    add_rows(&mut grid, "", txn.branch(succeeded), results);
-    grid.render()
+
+    let mut rows = Vec::new();
+    add_rows(&mut rows, "", txn.branch(succeeded), results);
+    Table::of(&rows)
+        .text("STEP", |row| &row.step)
+        .text("KEY", |row| &row.key)
+        .text("RESULT", |row| &row.result)
+        .render()
 }
 
-fn add_rows(grid: &mut Grid, indent: &str, labels: &[Label], results: &[StepResult]) {
+fn add_rows(rows: &mut Vec<Row>, indent: &str, labels: &[Label], results: &[StepResult]) {
     let value = |item: &Item| quoted_value(&item.value, VALUE_CHARS_MAX);
     let and_more = |has_more: bool| if has_more { ", and there are more" } else { "" };
     for (label, result) in zip(labels, results) {
@@ -48,13 +59,13 @@ fn add_rows(grid: &mut Grid, indent: &str, labels: &[Label], results: &[StepResu
             StepResult::Txn { succeeded, .. } => (if *succeeded { "then" } else { "else" }.to_owned(), &[][..]),
             unknown => (format!("{unknown:?}"), &[][..]),
         };
-        grid.row(vec![format!("{indent}{}", label.verb), label.keys.clone(), text]);
+        rows.push(Row { step: format!("{indent}{}", label.verb), key: label.keys.clone(), result: text });
         for item in listed {
             let value = if label.is_keys_only { String::new() } else { value(item) };
-            grid.row(vec![String::new(), escape(&item.key, KEY_CHARS_MAX), value]);
+            rows.push(Row { step: String::new(), key: escape(&item.key, KEY_CHARS_MAX), result: value });
         }
         if let StepResult::Txn { succeeded, results, .. } = result {
-            add_rows(grid, &format!("{indent}  "), label.branch(*succeeded), results);
+            add_rows(rows, &format!("{indent}  "), label.branch(*succeeded), results);
         }
     }
 }

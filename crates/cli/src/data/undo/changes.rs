@@ -17,6 +17,21 @@ use crate::data::kv::KEY_CHARS_MAX;
 use crate::exit::Exit;
 use crate::output::{JsonPosition, counted, insert_bytes, json_line, or_dash, position_text, print, print_note};
 
+/// The width is fixed, because the rows are printed as they arrive.
+struct Column {
+    header: &'static str,
+    width: usize,
+    cell: fn(&v1::CommitSummary) -> String,
+}
+
+const COLUMNS: [Column; 5] = [
+    Column { header: "TIME", width: 27, cell: |commit| time_text(commit.time_us) },
+    Column { header: "POSITION", width: 13, cell: |commit| position_text(commit.position) },
+    Column { header: "USER", width: 10, cell: |commit| or_dash(&commit.user) },
+    Column { header: "KIND", width: 18, cell: kind_text },
+    Column { header: "CHANGES", width: 0, cell: changes_text },
+];
+
 pub async fn run(client: &Client, output: Output, args: ChangesArgs) -> anyhow::Result<Exit> {
     let selection = args.filter.selection(args.since)?;
     let values = args.values || selection.single_key;
@@ -36,7 +51,7 @@ pub async fn run(client: &Client, output: Output, args: ChangesArgs) -> anyhow::
         let mut text = String::new();
         for commit in message.commits.iter().filter(|commit| !args.deletes || commit.deletes > 0) {
             text += &match output {
-                Output::Table if is_empty => row("TIME", "POSITION", "USER", "KIND", "CHANGES") + &commit_text(commit),
+                Output::Table if is_empty => row(|column| column.header.to_owned()) + &commit_text(commit),
                 Output::Table => commit_text(commit),
                 Output::Json => json_line(&commit_json(commit))?,
             };
@@ -51,12 +66,11 @@ pub async fn run(client: &Client, output: Output, args: ChangesArgs) -> anyhow::
     Ok(Exit::Done)
 }
 
-/// The widths are fixed, because the rows are printed as they arrive.
-fn row(time: &str, position: &str, user: &str, kind: &str, changes: &str) -> String {
-    format!("{time:<27}  {position:<13}  {user:<10}  {kind:<18}  {changes}\n")
+fn row(cell: impl Fn(&Column) -> String) -> String {
+    COLUMNS.map(|column| format!("{:<1$}", cell(&column), column.width)).join("  ") + "\n"
 }
 
-pub(super) fn commit_text(commit: &v1::CommitSummary) -> String {
+fn changes_text(commit: &v1::CommitSummary) -> String {
     let mut changes = Vec::new();
     for (count, noun, prefix) in
         [(commit.puts, "put", &commit.put_prefix), (commit.deletes, "delete", &commit.delete_prefix)]
@@ -66,9 +80,11 @@ pub(super) fn commit_text(commit: &v1::CommitSummary) -> String {
             changes.push(format!("{} \"{}\"{more}", counted(count, noun), escape(prefix, KEY_CHARS_MAX)));
         }
     }
-    let time = time_text(commit.time_us);
-    let position = position_text(commit.position);
-    let mut text = row(&time, &position, &or_dash(&commit.user), &kind_text(commit), &changes.join(", "));
+    changes.join(", ")
+}
+
+pub(super) fn commit_text(commit: &v1::CommitSummary) -> String {
+    let mut text = row(|column| (column.cell)(commit));
 
     for write in &commit.writes {
         let [old, new] = [&write.old, &write.new].map(|value| value_text(value.as_ref()));

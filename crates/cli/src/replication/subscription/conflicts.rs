@@ -6,7 +6,7 @@ use understudy_api::v1;
 use understudy_client::Client;
 
 use crate::data::kv::{KEY_CHARS_MAX, VALUE_CHARS_MAX};
-use crate::output::{Grid, insert_bytes, quoted_value, value_or_dash};
+use crate::output::{Table, insert_bytes, quoted_value, value_or_dash};
 
 /// The newest conflicts, as text and as JSON.
 pub(super) async fn list(client: &Client, name: String, limit: usize) -> anyhow::Result<(String, Value)> {
@@ -21,26 +21,44 @@ pub(super) async fn list(client: &Client, name: String, limit: usize) -> anyhow:
     Ok((table(&conflicts, total, &client.system_id().await?.to_string()), json))
 }
 
+/// One of the two writes of a conflict.
+struct Row<'a> {
+    /// Only the first row of a conflict names it.
+    conflict: Option<&'a v1::Conflict>,
+    outcome: &'static str,
+    write: &'a v1::ConflictWrite,
+}
+
 /// `here` is the system id of this cluster.
 fn table(conflicts: &[v1::Conflict], total: u64, here: &str) -> String {
     if total == 0 {
         return "no conflicts\n".to_owned();
     }
-    let mut grid = Grid::new(&[">CONFLICT", "KEY", "WRITE", "CLUSTER", "TIME", "VALUE"]);
+
+    let mut rows = Vec::new();
     for conflict in conflicts {
-        let mut head = [conflict.number.to_string(), format!("\"{}\"", escape(&conflict.key, KEY_CHARS_MAX))];
+        let mut unnamed = Some(conflict);
         for (outcome, write) in [("won", &conflict.winner), ("lost", &conflict.loser)] {
-            let Some(write) = write else { continue };
-            let [number, key] = std::mem::take(&mut head);
-            let origin = if write.origin == here { "this one" } else { &write.origin };
-            let value = write.value.as_ref().map(|value| quoted_value(value, VALUE_CHARS_MAX));
-            let value = value.unwrap_or_else(|| "deleted".to_owned());
-            grid.row(vec![number, key, outcome.to_owned(), origin.to_owned(), value_or_dash(write.time), value]);
+            if let Some(write) = write {
+                rows.push(Row { conflict: unnamed.take(), outcome, write });
+            }
         }
     }
+
+    let key = |conflict: &v1::Conflict| format!("\"{}\"", escape(&conflict.key, KEY_CHARS_MAX));
+    let value = |value: &[u8]| quoted_value(value, VALUE_CHARS_MAX);
+    let table = Table::of(&rows)
+        .number("CONFLICT", |row| row.conflict.map_or_else(String::new, |conflict| conflict.number.to_string()))
+        .text("KEY", |row| row.conflict.map_or_else(String::new, key))
+        .text("WRITE", |row| row.outcome)
+        .text("CLUSTER", |row| if row.write.origin == here { "this one" } else { &row.write.origin })
+        .text("TIME", |row| value_or_dash(row.write.time))
+        .text("VALUE", |row| row.write.value.as_deref().map_or_else(|| "deleted".to_owned(), value))
+        .render();
+
     match conflicts.len() as u64 {
-        shown if shown < total => format!("{}\nthese are the newest {shown} of {total} conflicts\n", grid.render()),
-        _ => grid.render(),
+        shown if shown < total => format!("{table}\nthese are the newest {shown} of {total} conflicts\n"),
+        _ => table,
     }
 }
 

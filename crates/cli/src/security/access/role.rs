@@ -10,7 +10,7 @@ use crate::args::Output;
 use crate::data::kv::key_of;
 use crate::data::kv::range::{key_end, prefix_end};
 use crate::exit::{Exit, UsageError};
-use crate::output::{Grid, insert_bytes, report_unchanged};
+use crate::output::{Table, insert_bytes, report_unchanged, value_or_dash, yes_or_no};
 
 pub async fn run(client: &Client, output: Output, command: RoleCommand) -> anyhow::Result<Exit> {
     let change = v1::ChangeRoleRequest::default();
@@ -112,16 +112,20 @@ pub fn text(grant: &v1::Grant) -> String {
 }
 
 pub(super) fn table(roles: &[v1::Role]) -> String {
-    let mut grid = Grid::new(&["ROLE", "BUILT IN", "MAY", "KEYS"]);
+    let mut rows = Vec::new();
     for role in roles {
-        let built_in = if role.built_in { "yes" } else { "no" };
-        let mut row = |may: &str, keys| grid.row(vec![role.name.clone(), built_in.to_owned(), may.to_owned(), keys]);
         if role.grants.is_empty() {
-            row("-", "-".to_owned());
+            rows.push((role, None));
         }
-        role.grants.iter().for_each(|grant| row(rights(grant), keys(grant)));
+        rows.extend(role.grants.iter().map(|grant| (role, Some(grant))));
     }
-    grid.render()
+
+    Table::of(&rows)
+        .text("ROLE", |(role, _)| &role.name)
+        .text("BUILT IN", |(role, _)| yes_or_no(role.built_in))
+        .text("MAY", |(_, grant)| value_or_dash(grant.map(rights)))
+        .text("KEYS", |(_, grant)| value_or_dash(grant.map(keys)))
+        .render()
 }
 
 /// Keys are text or base64, as in all other output.

@@ -10,7 +10,7 @@ use super::{changed, report};
 use crate::args::Output;
 use crate::connect::password::new_password;
 use crate::exit::{Exit, UsageError};
-use crate::output::{Grid, bytes_text, or_dash, report_unchanged, value_or_dash};
+use crate::output::{Table, bytes_text, or_dash, report_unchanged, value_or_dash, yes_or_no};
 
 pub async fn run(client: &Client, output: Output, command: UserCommand) -> anyhow::Result<Exit> {
     let change = v1::ChangeUserRequest::default();
@@ -115,18 +115,14 @@ fn listed(roles: &[String]) -> String {
 }
 
 pub(super) fn table(users: &[v1::User]) -> String {
-    let mut grid = Grid::new(&["USER", "ROLES", "PASSWORD", ">REQUESTS/S", ">BYTES/S", "DURABILITY"]);
-    for user in users {
-        let limits = user.limits.unwrap_or_default();
-        let set = |limit: u64| Some(limit).filter(|limit| *limit > 0);
-        grid.row(vec![
-            user.name.clone(),
-            or_dash(&user.roles.join(",")),
-            if user.has_password { "yes" } else { "no" }.to_owned(),
-            value_or_dash(set(limits.requests_per_second)),
-            value_or_dash(set(limits.bytes_per_second).map(bytes_text)),
-            level_text(user.default_durability()),
-        ]);
-    }
-    grid.render()
+    let limits = |user: &v1::User| user.limits.unwrap_or_default();
+    let set = |limit: u64| (limit > 0).then_some(limit);
+    Table::of(users)
+        .text("USER", |user| &user.name)
+        .text("ROLES", |user| or_dash(&user.roles.join(",")))
+        .text("PASSWORD", |user| yes_or_no(user.has_password))
+        .number("REQUESTS/S", |user| value_or_dash(set(limits(user).requests_per_second)))
+        .number("BYTES/S", |user| value_or_dash(set(limits(user).bytes_per_second).map(bytes_text)))
+        .text("DURABILITY", |user| level_text(user.default_durability()))
+        .render()
 }

@@ -11,7 +11,7 @@ use super::kind_of;
 use crate::args::Output;
 use crate::backup::wal::args::RecordKind;
 use crate::backup::wal::time_text;
-use crate::output::{Grid, JsonPosition, bytes_text, insert_bytes, json_line, print, quoted_value};
+use crate::output::{JsonPosition, Table, bytes_text, insert_bytes, json_line, print, quoted_value};
 
 /// The text that is collected for one write to standard output, in bytes.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -193,14 +193,19 @@ fn counts_text(counts: &BTreeMap<RecordKind, Count>) -> String {
         records: total.records + count.records,
         bytes: total.bytes + count.bytes,
     });
-    let mut grid = Grid::new(&["KIND", ">RECORDS", ">BYTES", ">SHARE"]);
-    let rows = counts.iter().map(|(kind, count)| (name_of(*kind), *count));
-    for (name, count) in rows.chain([("total".to_owned(), total)]) {
+    let mut rows: Vec<_> = counts.iter().map(|(kind, count)| (name_of(*kind), *count)).collect();
+    rows.push(("total".to_owned(), total));
+
+    let share = |count: &Count| {
         let per_mille = (count.bytes * 1_000).checked_div(total.bytes).unwrap_or_default();
-        let share = format!("{}.{} %", per_mille / 10, per_mille % 10);
-        grid.row(vec![name, count.records.to_string(), count.bytes.to_string(), share]);
-    }
-    grid.render()
+        format!("{}.{} %", per_mille / 10, per_mille % 10)
+    };
+    Table::of(&rows)
+        .text("KIND", |(name, _)| name)
+        .number("RECORDS", |(_, count)| count.records)
+        .number("BYTES", |(_, count)| count.bytes)
+        .number("SHARE", |(_, count)| share(count))
+        .render()
 }
 
 fn counts_json(counts: &BTreeMap<RecordKind, Count>) -> anyhow::Result<String> {
