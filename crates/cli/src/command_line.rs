@@ -2,6 +2,7 @@
 
 mod foreign;
 mod groups;
+mod handling;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -10,6 +11,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use understudy_types::{RestorePointName, SystemId};
 
+pub use self::handling::Handling;
 use crate::args::{Global, accept_spellings};
 use crate::backup::base::args::BackupCommand;
 use crate::backup::demote::{DemoteArgs, FenceArgs};

@@ -31,7 +31,7 @@ use crate::args::ReadArgs;
 use crate::backup::wal::args::WalCommand;
 use crate::backup::{demote, promote, recover, restore, restore_point, wal};
 use crate::cluster::{config, doctor, events, failover, history, members, reach, restart, status, switchover, verify};
-use crate::command_line::{Cli, Command};
+use crate::command_line::{Cli, Command, Handling};
 use crate::data::import::ImportCommand;
 use crate::data::{dump, import, kv, lease, load, lock, prepared, txn, undo, watch};
 use crate::exit::Exit;
@@ -47,10 +47,12 @@ fn main() {
         print_note(format!("error: cannot start threads: {error}"));
         Exit::Failed.now()
     });
-    let timeout = Timeout::of(&cli);
-    let data_dir = written_data_dir(&cli.command).map(DataDirGuard::new);
-    let outcome = runtime.block_on(timeout.limit(Box::pin(run(cli, &timeout))));
+
+    let handling = Handling::of(&cli.command);
+    let data_dir = handling.written_data_dir.as_deref().map(DataDirGuard::new);
+    let outcome = runtime.block_on(perform(cli, &handling));
     drop(data_dir);
+
     match &outcome {
         // Its lines are escaped already.
         Err(error) if error.is::<ConfigErrors>() => log::print_last(&format!("error: {error}\n")),
@@ -67,21 +69,15 @@ fn main() {
     outcome.unwrap_or_else(|error| Exit::of(&error)).now()
 }
 
-/// The data directory in which a command may create files for a server.
-fn written_data_dir(command: &Command) -> Option<&std::path::Path> {
-    if let Command::Restore(args) = command {
-        args.data_dir.as_deref()
-    } else if let Command::Recover(args) = command {
-        Some(&args.data_dir)
-    } else if let Command::Dump(args) = command {
-        args.data_dir.as_deref()
-    } else {
-        None
-    }
-}
+async fn perform(cli: Cli, handling: &Handling) -> anyhow::Result<Exit> {
+    connect::expected::refuse_if_unchecked(&cli.global, handling)?;
 
-async fn traced<T>(name: &'static str, command: impl Future<Output = T>) -> T {
-    handle::traced(name, command, |error| print_note(format!("warning: {error}"))).await
+    let timeout = Timeout::new(&cli.global, handling);
+    let command = timeout.limit(Box::pin(run(cli, &timeout)));
+    match handling.trace {
+        Some(name) => handle::traced(name, command, |error| print_note(format!("warning: {error}"))).await,
+        None => command.await,
+    }
 }
 
 /// The error with its causes. A cause that is already part of the text is not repeated.
@@ -105,8 +101,6 @@ fn error_text(error: &anyhow::Error) -> String {
 }
 
 async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
-    connect::expected::refuse_if_unchecked(&cli)?;
-
     let output = cli.global.output;
     let deadline = cli.global.options().deadline;
     let connect = || timeout.connect(&cli.global);
@@ -165,19 +159,19 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         Command::Wal(WalCommand::Receive(args)) => wal::receive(&connect().await?, args).await,
         Command::RestorePoint { name } => restore_point::run(&connect().await?, output, name).await,
         Command::Get(mut args) => kv::get(&connect_to_read(&mut args.read).await?, output, args).await,
-        Command::Put(args) => traced("put", async { kv::put(&connect().await?, output, args).await }).await,
-        Command::Delete(args) => traced("delete", async { kv::delete(&connect().await?, output, args).await }).await,
+        Command::Put(args) => kv::put(&connect().await?, output, args).await,
+        Command::Delete(args) => kv::delete(&connect().await?, output, args).await,
         Command::Scan(mut args) => {
             kv::scan(&connect_to_read(&mut args.read).await?, output, cli.global.timeout.is_some(), args).await
         }
         Command::Changes(args) => undo::changes::run(&connect().await?, output, args).await,
         Command::Undo(args) => undo::run(&connect().await?, output, args).await,
-        Command::Incr(args) => traced("incr", async { txn::increment(&connect().await?, output, args).await }).await,
-        Command::Txn(args) => traced("txn", txn::run(connect, output, args, None)).await,
+        Command::Incr(args) => txn::increment(&connect().await?, output, args).await,
+        Command::Txn(args) => txn::run(connect, output, args, None).await,
         Command::Watch(args) => watch::run(&connect().await?, output, args).await,
         Command::Lease(command) => lease::run(&connect().await?, output, command).await,
         Command::Lock(args) => lock::run(&connect().await?, args).await,
-        Command::Prepare(args) => traced("prepare", txn::run(connect, output, args.txn, Some(args.global_id))).await,
+        Command::Prepare(args) => txn::run(connect, output, args.txn, Some(args.global_id)).await,
         Command::Prepared(command) => prepared::run(&connect().await?, output, command).await,
         Command::Dump(mut args) => match args.data_dir.take() {
             Some(dir) if args.salvage => understudy_types::run_blocking(move || dump::salvage(&dir, args.range)).await,

@@ -9,63 +9,33 @@ use tokio::sync::SetOnce;
 use understudy_client::Client;
 
 use crate::args::Global;
-use crate::backup::base::args::BackupCommand;
-use crate::backup::wal::args::WalCommand;
-use crate::command_line::{Cli, Command};
+use crate::command_line::Handling;
 use crate::connect;
 use crate::exit::Exit;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Scope {
+pub enum Scope {
     /// The calls have deadlines, and must not be cancelled: they report whether they have written, or go on after an outage.
     Calls,
     /// The command waits for a node, and then goes on through every outage.
     Start,
+    /// The command waits for a node, and is cancelled when none has answered for the time. This is the usual choice.
     Whole,
-}
-
-impl Scope {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "a new command is limited unless it is listed here")]
-    fn of(command: &Command) -> Self {
-        match command {
-            Command::Put(_)
-            | Command::Delete(_)
-            | Command::Incr(_)
-            | Command::Apply(_)
-            | Command::Undo(_)
-            | Command::Txn(_)
-            | Command::Prepare(_)
-            | Command::Prepared(_)
-            | Command::Bench(_)
-            | Command::Load(_)
-            | Command::Lease(_)
-            | Command::Lock(_)
-            | Command::Slot(_)
-            | Command::Subscription(_) => Self::Calls,
-            Command::Status(args) if args.watch => Self::Calls,
-            Command::Watch(_) | Command::Wal(WalCommand::Receive { .. }) => Self::Start,
-            _ => Self::Whole,
-        }
-    }
 }
 
 pub struct Timeout {
     scope: Scope,
-    /// For the list of backups, whose repository may hang while every node answers.
+    /// The limit for a command with a [`Handling::search_time`].
     listing_max: Option<Duration>,
     /// Stays empty for a command that works without a cluster.
     watched: SetOnce<Client>,
 }
 
 impl Timeout {
-    pub fn of(cli: &Cli) -> Self {
-        let scope = if cli.global.timeout.is_some() { Scope::of(&cli.command) } else { Scope::Calls };
-        let listing_max = match (&cli.command, cli.global.timeout) {
-            (Command::Backup(BackupCommand::List { search_time, .. }), Some(timeout)) => {
-                Some(timeout.0 + search_time.0)
-            }
-            _ => None,
-        };
+    pub fn new(global: &Global, handling: &Handling) -> Self {
+        let scope = if global.timeout.is_some() { handling.scope } else { Scope::Calls };
+        let listing_max =
+            global.timeout.zip(handling.search_time).map(|(timeout, search_time)| timeout.0 + search_time);
         Self { scope, listing_max, watched: SetOnce::new() }
     }
 

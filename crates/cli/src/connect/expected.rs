@@ -5,12 +5,8 @@ use understudy_client::{Client, preferred_status};
 use understudy_types::SystemId;
 
 use crate::args::Global;
-use crate::backup::base::args::BackupCommand;
-use crate::backup::wal::args::WalCommand;
-use crate::cluster::config::ConfigCommand;
-use crate::command_line::{Cli, Command};
+use crate::command_line::Handling;
 use crate::exit::UsageError;
-use crate::security::access::args::AccessCommand;
 
 /// Asks all nodes, because some commands go to whichever endpoint answers.
 pub async fn check_nodes(client: &Client, global: &Global) -> anyhow::Result<()> {
@@ -36,30 +32,8 @@ pub fn check(expected: Option<SystemId>, found: SystemId, place: &str, flag: &st
 }
 
 /// Refuses the flag where it would protect nothing.
-#[expect(clippy::wildcard_enum_match_arm, reason = "all other commands connect, which checks the flag")]
-pub fn refuse_if_unchecked(cli: &Cli) -> Result<(), UsageError> {
-    let is_unchecked = match &cli.command {
-        Command::Server(_)
-        | Command::Demo(_)
-        | Command::Restore(_)
-        | Command::Fence(_)
-        | Command::Cert(_)
-        | Command::Version
-        | Command::Completion { .. }
-        | Command::Man { .. }
-        | Command::Wal(WalCommand::Dump(_))
-        | Command::Access(AccessCommand::Regain(_))
-        | Command::Backup(BackupCommand::Rekey { .. }) => true,
-        Command::Backup(
-            BackupCommand::List { repository, .. }
-            | BackupCommand::Verify { repository, .. }
-            | BackupCommand::Expire { repository, .. },
-        ) => repository.from.is_some(),
-        Command::Config(args) => matches!(args.command, ConfigCommand::Check { .. }),
-        Command::Dump(args) => args.data_dir.is_some(),
-        _ => false,
-    };
-    if is_unchecked && cli.global.expect_cluster.is_some() {
+pub fn refuse_if_unchecked(global: &Global, handling: &Handling) -> Result<(), UsageError> {
+    if !handling.checks_cluster && global.expect_cluster.is_some() {
         return Err(UsageError(
             "this command connects to no cluster, so leave out --expect-cluster; in a repository, --system-id chooses the cluster"
                 .to_owned(),
