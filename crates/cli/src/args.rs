@@ -8,7 +8,7 @@ mod time;
 mod values;
 mod write;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use understudy_client::Options;
 use understudy_types::SystemId;
 
@@ -22,6 +22,7 @@ pub use self::values::{
     parse_request_id, parse_size, parse_version, repository_url,
 };
 pub use self::write::WriteArgs;
+use crate::output::Printer;
 
 /// Options of every command that connects to a cluster.
 #[derive(Debug, Clone, Args)]
@@ -39,8 +40,8 @@ pub struct Global {
     )]
     pub endpoints: Vec<String>,
     /// Output format; in JSON an LSN is a number of bytes
-    #[arg(short, long, global = true, value_enum, ignore_case = true, default_value_t = Output::Table)]
-    pub output: Output,
+    #[arg(short, long, global = true, value_enum, ignore_case = true, default_value = "table")]
+    pub output: Printer,
     /// How long to retry, also through failovers [default: 30s]. If no node can be reached, a command waits only with
     /// this option
     #[arg(long, global = true, value_name = "DURATION")]
@@ -59,10 +60,4 @@ impl Global {
         let attempt_timeout = default.attempt_timeout.min(deadline);
         Options { deadline, attempt_timeout, wait_for_nodes: self.timeout.is_some(), ..default }
     }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Output {
-    Table,
-    Json,
 }

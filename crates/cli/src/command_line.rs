@@ -42,6 +42,7 @@ use crate::data::undo::args::{ChangesArgs, UndoArgs};
 use crate::data::usage::UsageArgs;
 use crate::data::watch::args::WatchArgs;
 use crate::demo::args::DemoArgs;
+use crate::output::Printer;
 use crate::replication::slot::SlotCommand;
 use crate::replication::subscription::args::SubscriptionCommand;
 use crate::replication::sync::SyncArgs;
@@ -66,6 +67,11 @@ impl Cli {
         let mut command = groups::with_grouped_help(Self::command());
         let matches = command.try_get_matches_from_mut(&words).map_err(|error| foreign::with_pointer(error, &words))?;
         Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+    }
+
+    pub fn printer(&self) -> Printer {
+        let is_demo_in_json = matches!(&self.command, Command::Demo(args) if args.json);
+        if is_demo_in_json { Printer::JSON } else { self.global.output }
     }
 }
 

@@ -29,33 +29,31 @@ use self::args::DemoArgs;
 use self::cluster::Cluster;
 use self::load::Loader;
 use self::place::Place;
-use self::report::{Printer, Report};
-use crate::args::Output;
+use self::report::{Narrator, Summary};
 use crate::exit::Exit;
-use crate::output::print_json;
+use crate::output::{Printer, Report};
 
 /// How long the demo waits for any step, with room for a busy machine.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Runs the demo until it has a result or receives a signal. After an error or a signal, no server is left running.
-pub async fn run(output: Output, args: DemoArgs) -> Result<Exit> {
-    let json = args.json || output == Output::Json;
+pub async fn run(printer: Printer, args: DemoArgs) -> Result<Report> {
     let (mut stop, mut hangup) = (crate::data::load::signals()?, signal(SignalKind::hangup())?);
-    let report = tokio::select! {
+    let summary = tokio::select! {
         // Ctrl-C also ends the servers, which is then no error of theirs.
         biased;
         _ = stop.recv() => bail!("the demo was interrupted"),
         _ = hangup.recv() => bail!("the demo was interrupted"),
-        report = perform(&args, Printer::new(json)) => report?,
+        summary = perform(&args, Narrator::new(printer)) => summary?,
     };
-    if json {
-        print_json(&report)?;
-    }
-    Ok(if report.is_good() { Exit::Done } else { Exit::Failed })
+
+    // The narrator has told the result as text.
+    let exit = if summary.is_good() { Exit::Done } else { Exit::Failed };
+    Ok(Report::from(exit).json(summary))
 }
 
-async fn perform(args: &DemoArgs, printer: Printer) -> Result<Report> {
+async fn perform(args: &DemoArgs, narrator: Narrator) -> Result<Summary> {
     let binary = match &args.server {
         Some(binary) => binary.clone(),
         None => std::env::current_exe().context("cannot find this binary; give its path with --server")?,
@@ -65,25 +63,25 @@ async fn perform(args: &DemoArgs, printer: Printer) -> Result<Report> {
     let place = Place::create(args.dir.as_deref(), &needed)?;
     let input = given.map_or_else(|| place.default_input(), Ok)?;
     let mut cluster = Cluster::start(binary, place.dir(), args.keep).await?;
-    printer.begin(args, &cluster, &input);
-    printer.settled(&cluster.wait_settled().await?.0);
+    narrator.begin(args, &cluster, &input);
+    narrator.settled(&cluster.wait_settled().await?.0);
 
     let mut loader = Loader::start(&cluster, &input, args)?;
     let mut kills = Vec::new();
     for number in 1..=args.kills {
-        kills.push(kill::round(&mut cluster, &mut loader, number, args.kills, printer).await?);
+        kills.push(kill::round(&mut cluster, &mut loader, number, args.kills, narrator).await?);
     }
     let ledger = loader.stop().await?;
-    printer.verifying(&ledger);
+    narrator.verifying(&ledger);
     let verified = verify::verify(&mut cluster, &ledger).await?;
-    let report = Report::new(&cluster, &ledger, verified, kills);
-    printer.result(&report);
+    let summary = Summary::new(&cluster, &ledger, verified, kills);
+    narrator.result(&summary);
     if args.keep {
-        printer.kept(&cluster);
+        narrator.kept(&cluster);
         cluster.detach();
     } else {
         cluster.stop().await?;
-        printer.stopped(place.dir());
+        narrator.stopped(place.dir());
     }
-    Ok(report)
+    Ok(summary)
 }

@@ -1,6 +1,6 @@
 //! The `understudy` binary: the server and the command line client.
 //!
-//! Results go to standard output, errors to standard error. [`exit::Exit`] lists the exit codes.
+//! Results go to standard errors to standard error. [`exit::Exit`] lists the exit codes.
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "the module output escapes what it prints")]
 
@@ -30,12 +30,13 @@ use understudy_telemetry::{handle, log};
 use crate::args::ReadArgs;
 use crate::backup::wal::args::WalCommand;
 use crate::backup::{demote, promote, recover, restore, restore_point, wal};
-use crate::cluster::{config, doctor, events, failover, history, members, reach, restart, status, switchover, verify};
+use crate::cluster::reach::with_warnings;
+use crate::cluster::{config, doctor, events, failover, history, members, restart, status, switchover, verify};
 use crate::command_line::{Cli, Command, Handling};
 use crate::data::import::ImportCommand;
 use crate::data::{dump, import, kv, lease, load, lock, prepared, txn, undo, watch};
 use crate::exit::Exit;
-use crate::output::{one_line, print_note};
+use crate::output::{Printer, Report, one_line, print_note};
 use crate::replication::{slot, standbys, subscription, sync};
 use crate::security::{access, cert};
 use crate::timeout::Timeout;
@@ -73,7 +74,8 @@ async fn perform(cli: Cli, handling: &Handling) -> anyhow::Result<Exit> {
     connect::expected::refuse_if_unchecked(&cli.global, handling)?;
 
     let timeout = Timeout::new(&cli.global, handling);
-    let command = timeout.limit(Box::pin(run(cli, &timeout)));
+    let printer = cli.printer();
+    let command = timeout.limit(async { printer.print(Box::pin(run(cli, printer, &timeout)).await?) });
     match handling.trace {
         Some(name) => handle::traced(name, command, |error| print_note(format!("warning: {error}"))).await,
         None => command.await,
@@ -100,8 +102,7 @@ fn error_text(error: &anyhow::Error) -> String {
     }
 }
 
-async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
-    let output = cli.global.output;
+async fn run(cli: Cli, printer: Printer, timeout: &Timeout) -> anyhow::Result<Report> {
     let deadline = cli.global.options().deadline;
     let connect = || timeout.connect(&cli.global);
     let connect_to_read = async |read: &mut ReadArgs| {
@@ -109,96 +110,101 @@ async fn run(cli: Cli, timeout: &Timeout) -> anyhow::Result<Exit> {
         history::resolve(&client, read).await.map(|()| client)
     };
     match cli.command {
-        Command::Server(args) => server::run(args).await,
-        Command::Demo(args) => demo::run(output, args).await,
-        Command::Status(args) => status::run(&connect().await?, output, deadline, args).await,
-        Command::Backup(command) => backup::base::run(command, output, connect).await,
-        Command::Restore(args) => restore::run(output, args).await,
-        Command::Promote(args) => promote::run(&connect().await?, output, deadline, args).await,
-        Command::Demote(args) => demote::run(&connect().await?, output, args).await,
-        Command::Fence(args) => demote::fence(output, args).await,
-        Command::Unfence { successor } => demote::unfence(&connect().await?, output, successor).await,
-        Command::Config(args) => config::run(args.command, output, connect).await,
+        Command::Server(args) => server::run(args).await.map(Report::from),
+        Command::Demo(args) => demo::run(printer, args).await,
+        Command::Status(args) => status::run(&connect().await?, printer, deadline, args).await,
+        Command::Backup(command) => backup::base::run(command, connect).await,
+        Command::Restore(args) => restore::run(args).await,
+        Command::Promote(args) => promote::run(&connect().await?, printer, deadline, args).await,
+        Command::Demote(args) => demote::run(&connect().await?, args).await,
+        Command::Fence(args) => demote::fence(args).await,
+        Command::Unfence { successor } => demote::unfence(&connect().await?, successor).await,
+        Command::Config(args) => config::run(args.command, printer, connect).await,
         Command::Apply(args) => cluster::apply::run(&cli.global, args).await,
-        Command::History => reach::report(connect().await?, async |client| history::run(client, output).await).await,
-        Command::Members(command) => members::run(&connect().await?, output, command).await,
+        Command::History => with_warnings(connect().await?, printer, history::run).await,
+        Command::Members(command) => members::run(&connect().await?, command).await,
         Command::Events { limit } => {
-            reach::report(connect().await?, async |client| events::events(client, output, limit).await).await
+            with_warnings(connect().await?, printer, async |client| events::events(client, limit).await).await
         }
         Command::Usage(args) => {
-            reach::report(connect().await?, async |client| data::usage::run(client, output, args).await).await
+            with_warnings(connect().await?, printer, async |client| data::usage::run(client, args).await).await
         }
         Command::Activity(args) => {
-            reach::report(connect().await?, async |client| cluster::activity::run(client, output, args).await).await
+            with_warnings(connect().await?, printer, async |client| cluster::activity::run(client, args).await).await
         }
-        Command::Debug(command) => cluster::debug::run(&connect().await?, output, command).await,
-        Command::Why => reach::report(connect().await?, async |client| events::why(client, output).await).await,
-        Command::Doctor => doctor::run(&connect().await?, output).await,
+        Command::Debug(command) => cluster::debug::run(&connect().await?, command).await,
+        Command::Why => with_warnings(connect().await?, printer, events::why).await,
+        Command::Doctor => doctor::run(&connect().await?).await,
         Command::Verify(args) => {
-            reach::report(connect().await?, async |client| verify::run(client, output, args).await).await
+            with_warnings(connect().await?, printer, async |client| verify::run(client, args).await).await
         }
-        Command::Recover(args) => recover::run(output, args, &cli.global).await,
-        Command::Switchover(args) => switchover::run(&connect().await?, output, args).await,
-        Command::Failover(args) => failover::run(&connect().await?, output, args).await,
-        Command::Pause => failover::set_automatic(&connect().await?, output, false).await,
-        Command::Resume => failover::set_automatic(&connect().await?, output, true).await,
-        Command::Stop(args) => restart::stop(&connect().await?, output, deadline, args).await,
+        Command::Recover(args) => recover::run(args, &cli.global).await,
+        Command::Switchover(args) => switchover::run(&connect().await?, args).await,
+        Command::Failover(args) => failover::run(&connect().await?, args).await,
+        Command::Pause => failover::set_automatic(&connect().await?, false).await,
+        Command::Resume => failover::set_automatic(&connect().await?, true).await,
+        Command::Stop(args) => restart::stop(&connect().await?, deadline, args).await,
         Command::Restart(args) => {
-            restart::restart(&connect().await?, output, cli.global.timeout.map(|timeout| timeout.0), args).await
+            restart::restart(&connect().await?, printer, cli.global.timeout.map(|timeout| timeout.0), args).await
         }
         Command::Replication { wide } => {
-            reach::report(connect().await?, async |client| standbys::run(client, output, wide).await).await
+            with_warnings(connect().await?, printer, async |client| standbys::run(client, wide).await).await
         }
         Command::Sync(args) => {
-            reach::report(connect().await?, async |client| sync::run(client, output, args).await).await
+            with_warnings(connect().await?, printer, async |client| sync::run(client, args).await).await
         }
-        Command::Slot(command) => slot::run(&connect().await?, output, command).await,
+        Command::Slot(command) => slot::run(&connect().await?, command).await,
         Command::Subscription(command) => subscription::run(&connect().await?, &cli.global, command).await,
-        Command::Wal(WalCommand::Dump(args)) => wal::dump(output, *args),
-        Command::Wal(WalCommand::Switch) => wal::switch(&connect().await?, output).await,
-        Command::Wal(WalCommand::Receive(args)) => wal::receive(&connect().await?, args).await,
-        Command::RestorePoint { name } => restore_point::run(&connect().await?, output, name).await,
-        Command::Get(mut args) => kv::get(&connect_to_read(&mut args.read).await?, output, args).await,
-        Command::Put(args) => kv::put(&connect().await?, output, args).await,
-        Command::Delete(args) => kv::delete(&connect().await?, output, args).await,
+        Command::Wal(WalCommand::Dump(args)) => wal::dump(printer, *args),
+        Command::Wal(WalCommand::Switch) => wal::switch(&connect().await?).await,
+        Command::Wal(WalCommand::Receive(args)) => wal::receive(&connect().await?, args).await.map(Report::from),
+        Command::RestorePoint { name } => restore_point::run(&connect().await?, name).await,
+        Command::Get(mut args) => kv::get(&connect_to_read(&mut args.read).await?, args).await,
+        Command::Put(args) => kv::put(&connect().await?, args).await,
+        Command::Delete(args) => kv::delete(&connect().await?, args).await,
         Command::Scan(mut args) => {
-            kv::scan(&connect_to_read(&mut args.read).await?, output, cli.global.timeout.is_some(), args).await
+            kv::scan(&connect_to_read(&mut args.read).await?, printer, cli.global.timeout.is_some(), args).await
         }
-        Command::Changes(args) => undo::changes::run(&connect().await?, output, args).await,
-        Command::Undo(args) => undo::run(&connect().await?, output, args).await,
-        Command::Incr(args) => txn::increment(&connect().await?, output, args).await,
-        Command::Txn(args) => txn::run(connect, output, args, None).await,
-        Command::Watch(args) => watch::run(&connect().await?, output, args).await,
-        Command::Lease(command) => lease::run(&connect().await?, output, command).await,
-        Command::Lock(args) => lock::run(&connect().await?, args).await,
-        Command::Prepare(args) => txn::run(connect, output, args.txn, Some(args.global_id)).await,
-        Command::Prepared(command) => prepared::run(&connect().await?, output, command).await,
-        Command::Dump(mut args) => match args.data_dir.take() {
-            Some(dir) if args.salvage => understudy_types::run_blocking(move || dump::salvage(&dir, args.range)).await,
-            Some(dir) => understudy_types::run_blocking(move || dump::restored(&dir, args.range)).await,
-            None => dump::run(connect_to_read(&mut args.read).await?, args).await,
-        },
-        Command::Bench(args) => data::bench::run(connect().await?, output, args).await,
-        Command::Load(args) => load::run(connect().await?, output, args, deadline).await,
+        Command::Changes(args) => undo::changes::run(&connect().await?, printer, args).await,
+        Command::Undo(args) => undo::run(&connect().await?, printer, args).await,
+        Command::Incr(args) => txn::increment(&connect().await?, args).await,
+        Command::Txn(args) => txn::run(connect, args, None).await,
+        Command::Watch(args) => watch::run(&connect().await?, printer, args).await,
+        Command::Lease(command) => lease::run(&connect().await?, printer, command).await,
+        Command::Lock(args) => lock::run(&connect().await?, args).await.map(Report::from),
+        Command::Prepare(args) => txn::run(connect, args.txn, Some(args.global_id)).await,
+        Command::Prepared(command) => prepared::run(&connect().await?, command).await,
+        Command::Dump(mut args) => {
+            let exit = match args.data_dir.take() {
+                Some(dir) if args.salvage => {
+                    understudy_types::run_blocking(move || dump::salvage(&dir, args.range)).await
+                }
+                Some(dir) => understudy_types::run_blocking(move || dump::restored(&dir, args.range)).await,
+                None => dump::run(connect_to_read(&mut args.read).await?, args).await,
+            };
+            exit.map(Report::from)
+        }
+        Command::Bench(args) => data::bench::run(connect().await?, args).await,
+        Command::Load(args) => load::run(connect().await?, args, deadline).await,
         Command::Import(ImportCommand::Etcd(args)) => import::etcd(&cli.global, *args).await,
-        Command::Cert(command) => cert::run(output, command),
-        Command::User(command) => access::user::run(&connect().await?, output, command).await,
-        Command::Role(command) => access::role::run(&connect().await?, output, command).await,
+        Command::Cert(command) => cert::run(command),
+        Command::User(command) => access::user::run(&connect().await?, command).await,
+        Command::Role(command) => access::role::run(&connect().await?, command).await,
         Command::Access(command) => access::run(&cli.global, command).await,
         Command::Login => access::login(&cli.global).await,
-        Command::Whoami => access::who_am_i(&connect().await?, output).await,
+        Command::Whoami => access::who_am_i(&connect().await?).await,
         Command::Ping { settled } => access::ping(&cli.global, settled).await,
-        Command::Version => version::run(output),
+        Command::Version => Ok(version::run()),
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "understudy", &mut script);
             output::print_bytes(&script)?;
-            Ok(Exit::Done)
+            Ok(Report::empty())
         }
         Command::Man { dir } => {
             let written = clap_mangen::generate_to(Cli::command(), &dir);
             written.with_context(|| format!("cannot write into {}", dir.display()))?;
-            Ok(Exit::Done)
+            Ok(Report::empty())
         }
     }
 }

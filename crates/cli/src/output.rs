@@ -1,8 +1,13 @@
-//! Formats and prints tables, JSON and bytes.
+//! Formats and prints results.
 //!
-//! Labels, sites, settings and errors contain text that users chose. Nothing but [`print_bytes`] passes control characters on,
-//! and a cell, a field or a message stays on its line.
+//! A command returns a [`Report`], which has its result both as text and as JSON, and `main` gives it to the [`Printer`]. A command
+//! that prints before its end gets the printer, and gives it further reports, or a [`Batch`] for each part of a long stream.
+//!
+//! Labels, sites, settings and errors contain text that users chose. Nothing but [`print_bytes`] and [`Report::bytes`] passes
+//! control characters on, and a cell, a field or a message stays on its line.
 
+mod printer;
+mod report;
 mod table;
 mod value;
 
@@ -20,27 +25,15 @@ use understudy_server::settings::format_ms;
 pub use understudy_types::text::{bytes_text, one_line};
 use understudy_types::{Lsn, Position, millis};
 
+pub use self::printer::{Batch, Printer};
+pub use self::report::Report;
 pub use self::table::Table;
 pub use self::value::{quoted_value, value_text};
-use crate::args::Output;
 use crate::exit::Exit;
 
 /// Lines with a name, padded to `width`, and a value.
 pub fn fields<'a>(width: usize, fields: impl IntoIterator<Item = (&'a str, String)>) -> String {
     fields.into_iter().map(|(name, value)| format!("{name:<width$}{}\n", one_line(&value))).collect()
-}
-
-/// Writes lines to standard output.
-pub fn print(text: &str) -> io::Result<()> {
-    print_bytes(escape_lines(text).as_bytes())
-}
-
-/// Like [`print`], for a command that must finish its work even if the reader has closed the pipe.
-pub fn print_and_go_on(text: &str) -> io::Result<()> {
-    match io::stdout().write_all(escape_lines(text).as_bytes()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        result => result,
-    }
 }
 
 fn escape_lines(text: &str) -> String {
@@ -54,7 +47,8 @@ pub fn print_note(note: impl Display) {
     io::stderr().write_all(line.as_bytes()).ok();
 }
 
-/// Writes bytes to standard output. Exits successfully when the reader has closed the pipe, as `head` does.
+/// Writes a file, such as a dump, to standard output, whatever `--output` says. Exits successfully when the reader has
+/// closed the pipe, as `head` does.
 pub fn print_bytes(bytes: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
@@ -63,26 +57,8 @@ pub fn print_bytes(bytes: &[u8]) -> io::Result<()> {
     }
 }
 
-pub fn print_json(value: &impl Serialize) -> anyhow::Result<()> {
-    Ok(print(&json_line(value)?)?)
-}
-
-/// Prints a result in the format that was asked for.
-pub fn report(output: Output, text: &str, json: &impl Serialize) -> anyhow::Result<Exit> {
-    match output {
-        Output::Table => print(text)?,
-        Output::Json => print_json(json)?,
-    }
-    Ok(Exit::Done)
-}
-
-/// The result of a command with a flag such as `--if-exists`, whose work was done before.
-pub fn report_unchanged(output: Output, why: &str) -> anyhow::Result<Exit> {
-    report(output, &format!("{}; nothing was changed\n", one_line(why)), &serde_json::json!({ "unchanged": true }))
-}
-
-pub fn json_line(value: &impl Serialize) -> anyhow::Result<String> {
-    Ok(format!("{}\n", serde_json::to_string(value)?))
+fn json_line(value: impl Serialize) -> String {
+    serde_json::to_string(&value).expect("results have only maps whose keys are text") + "\n"
 }
 
 /// Adds bytes to a JSON object: as text under `name` if they are UTF-8, otherwise in base64 under `name_base64`.
@@ -179,7 +155,7 @@ mod tests {
     #[test]
     fn printed_json_keeps_its_meaning() {
         let value = serde_json::json!({ "label": "\n\x1b\x7f\u{9b}\u{202e}\\" });
-        let printed = escape_lines(&json_line(&value).expect("JSON"));
+        let printed = escape_lines(&json_line(&value));
         assert!(printed.is_ascii());
         assert_eq!(serde_json::from_str::<serde_json::Value>(&printed).expect("JSON"), value);
     }

@@ -3,9 +3,7 @@
 use serde_json::json;
 use understudy_types::ClusterVersion;
 
-use crate::args::Output;
-use crate::exit::Exit;
-use crate::output::{print, print_json};
+use crate::output::Report;
 
 /// The commit from which this binary was built, if the build knew it.
 pub fn commit() -> Option<&'static str> {
@@ -15,18 +13,13 @@ pub fn commit() -> Option<&'static str> {
     }
 }
 
-pub fn run(output: Output) -> anyhow::Result<Exit> {
+pub fn run() -> Report {
     let version = env!("CARGO_PKG_VERSION");
     let newest = ClusterVersion::NEWEST.get();
 
-    match output {
-        Output::Table => {
-            let source = commit().map_or_else(String::new, |commit| format!("built from commit {commit}\n"));
-            print(&format!("understudy {version}\nsupports cluster versions up to {newest}\n{source}"))?;
-        }
-        Output::Json => {
-            print_json(&json!({ "version": version, "commit": commit(), "newest_cluster_version": newest }))?;
-        }
-    }
-    Ok(Exit::Done)
+    let source = commit().map_or_else(String::new, |commit| format!("built from commit {commit}\n"));
+    Report::new(
+        format!("understudy {version}\nsupports cluster versions up to {newest}\n{source}"),
+        json!({ "version": version, "commit": commit(), "newest_cluster_version": newest }),
+    )
 }

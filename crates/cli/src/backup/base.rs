@@ -19,32 +19,24 @@ use self::args::{BackupCommand, CreateBackupArgs};
 pub use self::fetch::url_of;
 use self::list::list_text;
 use self::progress::BackupProgress;
-use crate::args::Output;
 use crate::exit::Exit;
-use crate::output::{
-    bytes_text, counted, one_line, position_text, print, print_json, print_note, report, value_or_dash,
-};
+use crate::output::{Report, bytes_text, counted, one_line, position_text, print_note, value_or_dash};
 
 /// How much a command reads to find damage in a repository, where a cluster has `backup_check_size`.
 const CHECK_BYTES: u64 = 1 << 30;
 
 pub async fn run(
     command: BackupCommand,
-    output: Output,
     connect: impl AsyncFnOnce() -> anyhow::Result<Client>,
-) -> anyhow::Result<Exit> {
+) -> anyhow::Result<Report> {
     match command {
-        BackupCommand::Create(args) => create(&connect().await?, output, args).await,
+        BackupCommand::Create(args) => create(&connect().await?, args).await,
         BackupCommand::List { search_time, repository } => {
             let list = match repository.open().await? {
                 Some(repository) => backup_list(&repository, Some(search_time.0)).await?,
                 None => connect().await?.list_restorable(search_time.0).await?,
             };
-            match output {
-                Output::Table => print(&list_text(&list))?,
-                Output::Json => print_json(&list)?,
-            }
-            Ok(Exit::Done)
+            Ok(Report::new(list_text(&list), &list))
         }
         BackupCommand::Verify { id, repository } => {
             let id = id.unwrap_or_default();
@@ -54,11 +46,8 @@ pub async fn run(
                 None => verify(&connect().await?, &id, &progress).await?,
             };
             progress.finish();
-            match output {
-                Output::Table => print(&summary_text(&summary))?,
-                Output::Json => print_json(&summary)?,
-            }
-            Ok(if summary.problems == 0 { Exit::Done } else { Exit::Failed })
+            let exit = if summary.problems == 0 { Exit::Done } else { Exit::Failed };
+            Ok(Report::new(summary_text(&summary), summary).exit(exit))
         }
         BackupCommand::Expire { keep, older_than, repository } => {
             let older_than = older_than.map(|age| duration_message(age.0));
@@ -67,11 +56,8 @@ pub async fn run(
                 Some(repository) => local::expire(&repository, request).await?,
                 None => connect().await?.expire_backups(request).await?,
             };
-            match output {
-                Output::Table => print(&expired_text(&expired))?,
-                Output::Json => print_json(&expired)?,
-            }
-            Ok(if expired.unreadable.is_empty() { Exit::Done } else { Exit::Failed })
+            let exit = if expired.unreadable.is_empty() { Exit::Done } else { Exit::Failed };
+            Ok(Report::new(expired_text(&expired), &expired).exit(exit))
         }
         BackupCommand::Rekey { from, archive_key_file, recipient } => {
             // All clusters in a repository share its key.
@@ -84,12 +70,12 @@ pub async fn run(
                 one_line(&archive_key_file.to_string_lossy()),
                 one_line(&from)
             );
-            report(output, &text, &serde_json::json!({ "url": from }))
+            Ok(Report::new(text, serde_json::json!({ "url": from })))
         }
     }
 }
 
-async fn create(client: &Client, output: Output, args: CreateBackupArgs) -> anyhow::Result<Exit> {
+async fn create(client: &Client, args: CreateBackupArgs) -> anyhow::Result<Report> {
     let progress = BackupProgress::start();
     let backup = match &args.to {
         Some(to) => fetch::fetch(client, &args, to, &progress).await?,
@@ -101,13 +87,11 @@ async fn create(client: &Client, output: Output, args: CreateBackupArgs) -> anyh
     }
 
     let text = created_text(&backup, &progress);
-    match output {
-        // The archive goes to standard output.
-        _ if fetch::is_archive(args.to.as_deref()) => print_note(text.trim_end()),
-        Output::Table => print(&text)?,
-        Output::Json => print_json(&backup)?,
+    if fetch::is_archive(args.to.as_deref()) {
+        // The archive has gone to standard output.
+        return Ok(Report::empty().notes([text.trim_end()]));
     }
-    Ok(Exit::Done)
+    Ok(Report::new(text, backup))
 }
 
 async fn create_in_repository(

@@ -1,14 +1,15 @@
 //! `understudy demote`, `understudy fence` and `understudy unfence`.
 
 use clap::Args;
+use serde_json::json;
 use understudy_backup::repository::Repository;
 use understudy_client::Client;
 use understudy_types::{Position, SystemId, command_for};
 
-use crate::args::{Output, repository_url};
+use crate::args::repository_url;
 use crate::backup::KeyFileArgs;
 use crate::exit::Exit;
-use crate::output::{one_line, print, print_json};
+use crate::output::{Report, one_line};
 
 #[derive(Debug, Args)]
 pub struct DemoteArgs {
@@ -20,36 +21,28 @@ pub struct DemoteArgs {
     force: bool,
 }
 
-pub async fn run(client: &Client, output: Output, args: DemoteArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, args: DemoteArgs) -> anyhow::Result<Report> {
     if args.cancel {
         client.cancel_demotion(args.force).await?;
-        match output {
-            Output::Table => print("no demotion is in force now\n")?,
-            Output::Json => print_json(&serde_json::json!({ "demoted": false }))?,
-        }
-        return Ok(Exit::Done);
+        return Ok(Report::new("no demotion is in force now\n", json!({ "demoted": false })));
     }
 
     let cluster = client.system_id().await?;
     let demotion = client.demote().await?;
-    if output == Output::Json {
-        print_json(&demotion)?;
-        return Ok(Exit::Done);
-    }
 
     let end = Position::from(demotion.end.unwrap_or_default());
     let who = match one_line(&demotion.repository).as_str() {
         "" => "with archive_command or archive_mode=always, a standby".to_owned(),
         url => format!("a standby that cannot write to {url}, or is older than 0.3.0,"),
     };
-    print(&format!(
+    let text = format!(
         "cluster {cluster} refuses writes, and has archived all commits, up to {end}\n\
          {who} is promoted without the guarantee that nothing is lost, and does not prevent --cancel\n\n\
          promote the standby:\n  {}\nor take this back:\n  {}\n",
         command_for(cluster, "promote --replace --endpoints STANDBY"),
         command_for(cluster, "demote --cancel"),
-    ))?;
-    Ok(Exit::Done)
+    );
+    Ok(Report::new(text, &demotion))
 }
 
 #[derive(Debug, Args)]
@@ -66,22 +59,17 @@ pub struct FenceArgs {
     key: KeyFileArgs,
 }
 
-pub async fn fence(output: Output, args: FenceArgs) -> anyhow::Result<Exit> {
+pub async fn fence(args: FenceArgs) -> anyhow::Result<Report> {
     let repository = Repository::open(&repository_url(args.url), args.old, args.key.encryption())?;
     let effect = repository.fence(args.by).await.map_err(anyhow::Error::msg)?;
-    match output {
-        Output::Table => print(&format!("{}\n", one_line(&effect)))?,
-        Output::Json => print_json(&serde_json::json!({ "effect": effect }))?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(format!("{}\n", one_line(&effect)), json!({ "effect": effect })))
 }
 
-pub async fn unfence(client: &Client, output: Output, successor: SystemId) -> anyhow::Result<Exit> {
+pub async fn unfence(client: &Client, successor: SystemId) -> anyhow::Result<Report> {
     let answer = client.unfence(successor).await?;
-    match (output, one_line(&answer.fenced).as_str()) {
-        (Output::Json, _) => print_json(&answer)?,
-        (Output::Table, "") => print(&format!("cluster {successor} is dismissed, and this cluster is not fenced\n"))?,
-        (Output::Table, why) => print(&format!("cluster {successor} is dismissed, but {why}\n"))?,
-    }
-    Ok(if answer.fenced.is_empty() { Exit::Done } else { Exit::Negative })
+    let (text, exit) = match one_line(&answer.fenced).as_str() {
+        "" => (format!("cluster {successor} is dismissed, and this cluster is not fenced\n"), Exit::Done),
+        why => (format!("cluster {successor} is dismissed, but {why}\n"), Exit::Negative),
+    };
+    Ok(Report::new(text, answer).exit(exit))
 }

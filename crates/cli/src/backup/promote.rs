@@ -3,17 +3,16 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use tokio::time::{Instant, sleep};
 use understudy_api::v1;
 use understudy_client::Client;
 use understudy_types::{Position, RevisionBump};
 
-use crate::args::Output;
 use crate::backup::carried::{CarriedOver, Life};
 use crate::backup::report::{FirstNode, archive_note, losses, next_steps};
 use crate::backup::{IntentArgs, RevisionArgs};
-use crate::exit::Exit;
-use crate::output::{one_line, print, print_json, print_note, value_or_dash};
+use crate::output::{Printer, Report, one_line, print_note, value_or_dash};
 
 /// The pause between two requests for the status.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -27,7 +26,7 @@ pub struct PromoteArgs {
 }
 
 /// Reports first, because the new cluster may need further nodes. Then waits at most `timeout` until it accepts writes.
-pub async fn run(client: &Client, output: Output, timeout: Duration, args: PromoteArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, printer: Printer, timeout: Duration, args: PromoteArgs) -> anyhow::Result<Report> {
     let IntentArgs { allow_data_loss, replace, .. } = args.intent;
     let before = client.status().await.into_iter().find_map(|node| node.answer.ok()).unwrap_or_default();
     let bump_revision = args.revisions.bump_revision.map_or(0, RevisionBump::get);
@@ -36,7 +35,7 @@ pub async fn run(client: &Client, output: Output, timeout: Duration, args: Promo
         promoted = client.promote_with(request) => promoted?,
         never = tell_of_claim(client), if replace => match never {},
     };
-    let v1::PromoteResponse { system_id, old_system_id, problem, .. } = &promoted;
+    let v1::PromoteResponse { system_id, problem, .. } = &promoted;
 
     let mut warnings = promoted.warnings.clone();
     if bump_revision != 0 && promoted.bump_revision != bump_revision {
@@ -45,15 +44,23 @@ pub async fn run(client: &Client, output: Output, timeout: Duration, args: Promo
     // The promotion has looked at the source again.
     let tasks = before.task_problems.iter().filter(|task| task.task != "source" && !promoted.complete);
     warnings.extend(tasks.map(|task| task.problem.clone()).filter(|task| !problem.contains(task)));
-    match output {
-        Output::Table if before.system_id == *system_id => {
-            print(&format!("cluster {system_id} exists already\n{}", losses(false, &warnings)))?;
-            return Ok(Exit::Done);
-        }
-        Output::Table => print(&text(&promoted, &before, &warnings))?,
-        Output::Json => losses(false, &warnings).lines().for_each(print_note),
-    }
 
+    let exists_already = before.system_id == *system_id;
+    let warning_lines = losses(false, &warnings);
+    let text = match exists_already {
+        true => format!("cluster {system_id} exists already\n{warning_lines}"),
+        false => text(&promoted, &before, &warnings),
+    };
+    printer.print(Report::empty().text(text).json_notes(warning_lines.lines()))?;
+
+    let rest = new_cluster_report(client, &promoted, timeout);
+    // The text of a repeated promotion ends here, but scripts get the same fields as the first time.
+    Ok(if exists_already { printer.for_json(rest).await.unwrap_or_else(Report::empty) } else { rest.await })
+}
+
+/// Waits at most `timeout` until the new cluster accepts writes.
+async fn new_cluster_report(client: &Client, promoted: &v1::PromoteResponse, timeout: Duration) -> Report {
+    let system_id = &promoted.system_id;
     let until = Instant::now() + timeout;
     let status = loop {
         let mut answers = client.status().await.into_iter().filter_map(|node| node.answer.ok());
@@ -63,36 +70,33 @@ pub async fn run(client: &Client, output: Output, timeout: Duration, args: Promo
         }
         sleep(PAUSE).await;
     };
+
     let is_writable = status.as_ref().is_some_and(|status| status.writable);
     let carried =
         if is_writable { CarriedOver::ask(client).await } else { CarriedOver::unreadable("no writes are accepted") };
-    match (output, &status) {
-        (Output::Json, _) => print_json(&carried.json(&promoted))?,
-        (Output::Table, None) => {}
-        (Output::Table, Some(status)) => {
-            let access = match (status.access_enabled, problem.is_empty()) {
-                (true, true) => "on, with the newest users; all must log in again",
-                (true, false) => {
-                    "on, but the users may be outdated: check \"understudy user list\"; all must log in again"
-                }
-                (false, _) => "off, so the cluster is open to everybody who can connect",
-            };
-            let url = status.archive.as_ref().map_or("", |archive| &archive.place);
-            print(&format!(
-                "\n{} is the primary of the new cluster\naccess control is {access}\n{}{}",
-                status.answered_by,
-                carried.text(Life::NewCluster),
-                archive_note(url, old_system_id, system_id)
-            ))?;
-        }
+    let text = status.as_ref().map(|status| new_cluster_text(promoted, status, &carried));
+    let report = Report::new(text.unwrap_or_default(), carried.json(promoted));
+    if is_writable {
+        return report;
     }
 
     let why = status.map_or_else(|| "see understudy status".to_owned(), |status| status.not_writable_reason);
-    anyhow::ensure!(
-        is_writable,
-        "the data belongs to the new cluster {system_id}, which does not accept writes yet: {why}"
-    );
-    Ok(Exit::Done)
+    report.fail(anyhow!("the data belongs to the new cluster {system_id}, which does not accept writes yet: {why}"))
+}
+
+fn new_cluster_text(promoted: &v1::PromoteResponse, status: &v1::StatusResponse, carried: &CarriedOver) -> String {
+    let access = match (status.access_enabled, promoted.problem.is_empty()) {
+        (true, true) => "on, with the newest users; all must log in again",
+        (true, false) => "on, but the users may be outdated: check \"understudy user list\"; all must log in again",
+        (false, _) => "off, so the cluster is open to everybody who can connect",
+    };
+    let url = status.archive.as_ref().map_or("", |archive| &archive.place);
+    format!(
+        "\n{} is the primary of the new cluster\naccess control is {access}\n{}{}",
+        status.answered_by,
+        carried.text(Life::NewCluster),
+        archive_note(url, &promoted.old_system_id, &promoted.system_id)
+    )
 }
 
 /// An operator who interrupts the command must know that the old cluster is fenced.

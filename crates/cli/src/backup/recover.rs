@@ -14,13 +14,12 @@ use understudy_server::survivor::{ArchiveGain, Preview, Recovered, Survivor};
 use understudy_types::data_dir::IDENTITY;
 use understudy_types::{SystemId, command_for};
 
-use crate::args::{Global, Output};
+use crate::args::Global;
 use crate::backup::carried::{CarriedOver, Life};
 use crate::backup::report::{FirstNode, access_note, access_word, archive_note, losses, next_steps, shell_word};
 use crate::backup::{IntentArgs, KeyFileArgs, RevisionArgs};
 use crate::connect::{Connection, expected};
-use crate::exit::Exit;
-use crate::output::{one_line, print, print_json, print_note};
+use crate::output::{Report, one_line, print_note};
 
 const WITHOUT_USERS: &str = "\
 warning: access control and the settings are gone with the Raft log. The new cluster admits everybody, and neither archives nor
@@ -113,7 +112,7 @@ fn restore_command(survivor: &Survivor, system_id: SystemId, intent: Option<Inte
     ))
 }
 
-pub async fn run(output: Output, args: RecoverArgs, global: &Global) -> anyhow::Result<Exit> {
+pub async fn run(args: RecoverArgs, global: &Global) -> anyhow::Result<Report> {
     let dir = one_line(&args.data_dir.to_string_lossy());
     let path = args.data_dir.clone();
     anyhow::ensure!(
@@ -147,35 +146,32 @@ pub async fn run(output: Output, args: RecoverArgs, global: &Global) -> anyhow::
     let decided = survivor.decide(order, None).await;
     if args.yes {
         decided?;
-        recover(output, survivor, &facts, &args, order).await?
+        recover(survivor, &facts, &args, order).await
     } else {
         let warnings = decided.map_or_else(|why| vec![format!("--yes would be refused: {why}")], |it| it.1);
         losses(false, &warnings).lines().for_each(print_note);
-        preview(output, &survivor, &facts, &dir, &args).await?
+        Ok(preview(&survivor, &facts, &dir, &args).await)
     }
-    Ok(Exit::Done)
 }
 
-async fn preview(
-    output: Output,
-    survivor: &Survivor,
-    facts: &Facts,
-    dir: &str,
-    args: &RecoverArgs,
-) -> anyhow::Result<()> {
+async fn preview(survivor: &Survivor, facts: &Facts, dir: &str, args: &RecoverArgs) -> Report {
     let without_users = args.without_users;
     let Facts { name, others, .. } = facts;
     let Preview { last, intact, gain } = survivor.preview().await;
     let (lsn, time) = last.map(|last| (last.lsn, timestamp_from_micros(last.time_us).to_string())).unzip();
-    if let Output::Json = output {
-        return print_json(&json!({
-            "name": name, "others": others, "complete": intact.is_ok() && facts.is_complete(&gain),
-            "end_lsn": lsn, "end_time": time,
-            "archive_end_lsn": gain.until.map(|until| until.lsn), "archive_problem": gain.problem,
-            "users_may_be_outdated": facts.users_may_be_outdated(&gain), "without_users": without_users,
-            "rebuilds_store": matches!(intact, Ok(Intact::CompleteWal { .. })), "data_problem": intact.as_ref().err(),
-        }));
-    }
+    let json = json!({
+        "name": name,
+        "others": others,
+        "complete": intact.is_ok() && facts.is_complete(&gain),
+        "end_lsn": lsn,
+        "end_time": time,
+        "archive_end_lsn": gain.until.map(|until| until.lsn),
+        "archive_problem": gain.problem,
+        "users_may_be_outdated": facts.users_may_be_outdated(&gain),
+        "without_users": without_users,
+        "rebuilds_store": matches!(intact, Ok(Intact::CompleteWal { .. })),
+        "data_problem": intact.as_ref().err(),
+    });
 
     let damage = match intact {
         Ok(Intact::StoreAndWal) => survivor.damage().map_or_else(String::new, |found| {
@@ -190,11 +186,8 @@ async fn preview(
         Err(why) => {
             let restore =
                 facts.restore.as_ref().map(|command| format!("A restore needs a new directory:\n  {command}\n"));
-            return Ok(print(&format!(
-                "{dir} cannot be recovered: {}\n{}",
-                one_line(&why),
-                restore.unwrap_or_default()
-            ))?);
+            let text = format!("{dir} cannot be recovered: {}\n{}", one_line(&why), restore.unwrap_or_default());
+            return Report::new(text, json);
         }
     };
     let reach = match lsn.zip(time) {
@@ -216,22 +209,17 @@ async fn preview(
         true => "The old cluster is not affected.",
         false => "It fences the other nodes when they reach it; never start them with their old data again.",
     };
-    Ok(print(&format!(
+    let text = format!(
         "{dir} is the data of {name}, a member of cluster {system_id}{with_others}.\n\
          If a majority of them can still be started, do that instead: nothing is lost then.\n\n\
          {reach}\n{archived}\
          A new cluster with the data of {name} {source}: {loss}.\n{users}{damage}{advice}\n\
          To make the new cluster, repeat the command with --yes. {fenced}\n"
-    ))?)
+    );
+    Report::new(text, json)
 }
 
-async fn recover(
-    output: Output,
-    survivor: Survivor,
-    facts: &Facts,
-    args: &RecoverArgs,
-    order: Order,
-) -> anyhow::Result<()> {
+async fn recover(survivor: Survivor, facts: &Facts, args: &RecoverArgs, order: Order) -> anyhow::Result<Report> {
     let Facts { name, restore, .. } = facts;
     let recovered = survivor.recover(order, args.revisions.bump_revision).await;
     let recovered = recovered.map_err(|error| match restore {
@@ -252,27 +240,30 @@ async fn recover(
     let carried =
         leftovers.map_or_else(|why| CarriedOver::unreadable(&why), |found| CarriedOver::of(new.system_id, &found));
 
-    if let Output::Json = output {
-        return print_json(&carried.json(json!({
-            "name": name, "system_id": new.system_id.to_string(), "complete": facts.is_complete(&gain),
-            "end_lsn": new.end.lsn, "archive_problem": gain.problem, "access": access_word(&new),
-            "users_may_be_outdated": facts.users_may_be_outdated(&gain), "without_users": args.without_users,
-            "rebuilds_store": rebuilds_store, "old_store": old_store, "warnings": warnings,
-        })));
-    }
+    let json = json!({
+        "name": name,
+        "system_id": new.system_id.to_string(),
+        "complete": facts.is_complete(&gain),
+        "end_lsn": new.end.lsn,
+        "archive_problem": gain.problem,
+        "access": access_word(&new),
+        "users_may_be_outdated": facts.users_may_be_outdated(&gain),
+        "without_users": args.without_users,
+        "rebuilds_store": rebuilds_store,
+        "old_store": old_store,
+        "warnings": warnings,
+    });
 
-    if rebuilds_store {
-        let kept = old_store.map(|path| format!("; the old one is kept in {}", one_line(&path))).unwrap_or_default();
-        print(&format!("the store was rebuilt from the WAL{kept}\n"))?;
-    }
+    let kept = old_store.map(|path| format!("; the old one is kept in {}", one_line(&path))).unwrap_or_default();
+    let rebuilt = if rebuilds_store { format!("the store was rebuilt from the WAL{kept}\n") } else { String::new() };
     let users = match args.without_users {
         true => WITHOUT_USERS.to_owned(),
         false => access_note(&new, !facts.users_may_be_outdated(&gain)) + &facts.users_warning(&gain),
     };
     let add = command_for(new.system_id, "members admit NAME");
     let archived = if gain.until.is_some() { " and of the archive" } else { "" };
-    Ok(print(&format!(
-        "the data of {name}{archived} up to {} belongs to the new cluster {}; {}\n{}{}{}{}{}\
+    let text = format!(
+        "{rebuilt}the data of {name}{archived} up to {} belongs to the new cluster {}; {}\n{}{}{}{}{}\
          with TLS, a node with the name of a former member also needs: {add}\n",
         new.end,
         new.system_id,
@@ -282,7 +273,8 @@ async fn recover(
         archive_note(&new.settings.archive_url, new.old_system_id, new.system_id),
         facts.restore_advice(&gain),
         next_steps(FirstNode::Stopped(&args.data_dir), &new.old_archive_command)
-    ))?)
+    );
+    Ok(Report::new(text, carried.json(json)))
 }
 
 #[cfg(test)]

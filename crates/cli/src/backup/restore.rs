@@ -14,10 +14,8 @@ use understudy_types::{TimelineId, WatchReceiverExt};
 
 use self::args::RestoreArgs;
 use super::report::{AccessWord, access_word, dry_run_summary, summary};
-use crate::args::Output;
 use crate::backup::carried::CarriedOver;
-use crate::exit::Exit;
-use crate::output::{JsonPosition, print, print_json, print_note};
+use crate::output::{JsonPosition, Report, print_note};
 
 /// What `-o json` prints.
 #[derive(Debug, Serialize)]
@@ -44,7 +42,7 @@ struct RestoredJson {
     dry_run: bool,
 }
 
-pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
+pub async fn run(args: RestoreArgs) -> anyhow::Result<Report> {
     let is_early = args.intent.replace && args.then == Then::Pause;
     anyhow::ensure!(!is_early, "a paused restore replaces no cluster; give --replace to the later promote instead");
     anyhow::ensure!(
@@ -63,31 +61,29 @@ pub async fn run(output: Output, args: RestoreArgs) -> anyhow::Result<Exit> {
     // It ends with the sender.
     showing.await?;
     let restored = restored?;
-    match (output, written_dir) {
-        (Output::Table, Some(dir)) => print(&summary(&restored, args.then, dir))?,
-        (Output::Table, None) => print(&dry_run_summary(&restored, args.intent.replace))?,
-        (Output::Json, _) => {
-            let Restored { cluster, backup, wal_end, warnings, is_complete, leftovers } = restored;
-            let carried =
-                leftovers.as_ref().map_or(CarriedOver::UNKNOWN, |found| CarriedOver::of(cluster.system_id, found));
-            print_json(&carried.json(RestoredJson {
-                access: access_word(&cluster),
-                from_system_id: cluster.old_system_id.to_string(),
-                system_id: (args.then == Then::Promote && !args.dry_run).then(|| cluster.system_id.to_string()),
-                end: cluster.end.into(),
-                last_time: time_text(cluster.last_time_us),
-                old_archive_command: cluster.old_archive_command,
-                backup: backup.map(|(id, _)| id),
-                end_reason: wal_end.as_str(),
-                end_explanation: wal_end.to_string(),
-                warnings,
-                complete: is_complete,
-                archive_url: cluster.settings.archive_url,
-                dry_run: args.dry_run,
-            }))?;
-        }
-    }
-    Ok(Exit::Done)
+
+    let text = match written_dir {
+        Some(dir) => summary(&restored, args.then, dir),
+        None => dry_run_summary(&restored, args.intent.replace),
+    };
+    let Restored { cluster, backup, wal_end, warnings, is_complete, leftovers } = restored;
+    let carried = leftovers.as_ref().map_or(CarriedOver::UNKNOWN, |found| CarriedOver::of(cluster.system_id, found));
+    let json = RestoredJson {
+        access: access_word(&cluster),
+        from_system_id: cluster.old_system_id.to_string(),
+        system_id: (args.then == Then::Promote && !args.dry_run).then(|| cluster.system_id.to_string()),
+        end: cluster.end.into(),
+        last_time: time_text(cluster.last_time_us),
+        old_archive_command: cluster.old_archive_command,
+        backup: backup.map(|(id, _)| id),
+        end_reason: wal_end.as_str(),
+        end_explanation: wal_end.to_string(),
+        warnings,
+        complete: is_complete,
+        archive_url: cluster.settings.archive_url,
+        dry_run: args.dry_run,
+    };
+    Ok(Report::new(text, carried.json(json)))
 }
 
 impl RestoreArgs {

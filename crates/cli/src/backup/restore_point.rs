@@ -4,17 +4,11 @@ use understudy_api::v1;
 use understudy_client::Client;
 use understudy_types::{Position, RestorePointName};
 
-use crate::args::Output;
-use crate::exit::Exit;
-use crate::output::{print, print_json, value_or_dash};
+use crate::output::{Report, value_or_dash};
 
-pub async fn run(client: &Client, output: Output, name: RestorePointName) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, name: RestorePointName) -> anyhow::Result<Report> {
     let created = client.create_restore_point(&name).await?;
-    match output {
-        Output::Table => print(&text(&name, &created))?,
-        Output::Json => print_json(&created)?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(text(&name, &created), created))
 }
 
 fn text(name: &RestorePointName, created: &v1::CreateRestorePointResponse) -> String {

@@ -10,18 +10,15 @@ use understudy_client::Client;
 
 pub use self::dump::dump;
 pub use self::receive::receive;
-use crate::args::Output;
-use crate::exit::Exit;
-use crate::output::{JsonPosition, print, print_json};
+use crate::output::{JsonPosition, Report};
 
-pub async fn switch(client: &Client, output: Output) -> anyhow::Result<Exit> {
+pub async fn switch(client: &Client) -> anyhow::Result<Report> {
     let position = client.switch_segment().await?;
-    match (output, position) {
-        (Output::Table, Some(position)) => print(&format!("the next segment begins at {position}\n"))?,
-        (Output::Table, None) => print("nothing was written since the current segment began, so it continues\n")?,
-        (Output::Json, position) => print_json(&json!({ "position": position.map(JsonPosition::from) }))?,
-    }
-    Ok(Exit::Done)
+    let text = match position {
+        Some(position) => format!("the next segment begins at {position}\n"),
+        None => "nothing was written since the current segment began, so it continues\n".to_owned(),
+    };
+    Ok(Report::new(text, json!({ "position": position.map(JsonPosition::from) })))
 }
 
 /// The time of a WAL record: RFC 3339 with microseconds, which tell most commits apart.

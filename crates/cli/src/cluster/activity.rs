@@ -7,9 +7,8 @@ use understudy_api::{convert, v1};
 use understudy_client::Client;
 use understudy_types::text::cut;
 
-use crate::args::Output;
 use crate::exit::Exit;
-use crate::output::{Table, bytes_text, duration_text, or_dash, print_note, report};
+use crate::output::{Report, Table, bytes_text, duration_text, or_dash, print_note};
 
 /// For the keys in a table with many columns.
 const KEY_CHARS_MAX: usize = 40;
@@ -44,9 +43,9 @@ enum ActivityCommand {
     },
 }
 
-pub async fn run(client: &Client, output: Output, args: ActivityArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, args: ActivityArgs) -> anyhow::Result<Report> {
     if let Some(ActivityCommand::End { node, address }) = args.command {
-        return end(client, output, &node, address).await;
+        return end(client, &node, address).await;
     }
 
     let host = args.from.map_or_else(String::new, |host| host.to_string());
@@ -55,17 +54,17 @@ pub async fn run(client: &Client, output: Output, args: ActivityArgs) -> anyhow:
     for v1::MissingNode { name, problem } in &answer.missing {
         print_note(format!("warning: the clients of {name} are missing, because it {problem}"));
     }
-    report(output, &text(&answer, args.connections), &answer)
+    Ok(Report::new(text(&answer, args.connections), &answer))
 }
 
-async fn end(client: &Client, output: Output, node: &str, address: SocketAddr) -> anyhow::Result<Exit> {
+async fn end(client: &Client, node: &str, address: SocketAddr) -> anyhow::Result<Report> {
     let ended = client.end_connection(node, &address.to_string()).await?;
     let text = match ended {
         true => format!("ended the connection from {address} to {node}; the client may connect again\n"),
         false => format!("{node} has no connection from {address}; see `understudy activity --connections`\n"),
     };
-    report(output, &text, &v1::EndConnectionResponse { ended })?;
-    Ok(if ended { Exit::Done } else { Exit::Negative })
+    let exit = if ended { Exit::Done } else { Exit::Negative };
+    Ok(Report::new(text, v1::EndConnectionResponse { ended }).exit(exit))
 }
 
 fn text(answer: &v1::ActivityResponse, lists_connections: bool) -> String {

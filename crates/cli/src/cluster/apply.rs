@@ -32,9 +32,9 @@ use self::file::File;
 use self::plan::Step;
 use self::rollout::Superseded;
 use self::session::{Session, any_listens};
-use crate::args::{Global, Output};
+use crate::args::Global;
 use crate::exit::{Exit, UsageError};
-use crate::output::{json_line, one_line, print_and_go_on, print_note};
+use crate::output::{Printer, Report, one_line, print_note};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -59,28 +59,23 @@ pub struct ApplyArgs {
 #[error("{0}")]
 struct NotYet(String);
 
-pub async fn run(global: &Global, args: ApplyArgs) -> anyhow::Result<Exit> {
-    let mut changes =
-        Changes { output: global.output, lines: Vec::new(), seen: BTreeSet::new(), unsure: BTreeSet::new() };
+pub async fn run(global: &Global, args: ApplyArgs) -> anyhow::Result<Report> {
+    let printer = global.output;
+    let mut changes = Changes { printer, lines: Vec::new(), seen: BTreeSet::new(), unsure: BTreeSet::new() };
     let outcome = apply(global, &args, &mut changes).await;
 
     let differs = !changes.lines.is_empty();
-    if global.output == Output::Json {
-        print_and_go_on(&json_line(&json!({ "changed": differs, "changes": changes.lines }))?)?;
-    } else if !differs && matches!(outcome, Ok(Outcome::Compared)) {
-        print_and_go_on("no changes\n")?;
-    }
+    let text = if !differs && matches!(outcome, Ok(Outcome::Compared)) { "no changes\n" } else { "" };
+    let exit = if differs && args.dry_run { Exit::Negative } else { Exit::Done };
+    let report = Report::new(text, json!({ "changed": differs, "changes": changes.lines })).exit(exit);
 
-    match outcome {
-        Err(error) if args.best_effort => print_note(format!("warning: {error:#}")),
-        Err(error) if error.is::<Superseded>() => {
-            print_note(error);
-            return Ok(Exit::Negative);
-        }
-        Err(error) => return Err(error),
-        Ok(_) => {}
-    }
-    Ok(if differs && args.dry_run { Exit::Negative } else { Exit::Done })
+    let report = match outcome {
+        Err(error) if args.best_effort => report.notes([format!("warning: {error:#}")]),
+        Err(error) if error.is::<Superseded>() => report.notes([error.to_string()]).exit(Exit::Negative),
+        outcome => report.fail_if(outcome),
+    };
+    // The exit code must tell the outcome even if nobody reads the output.
+    printer.print_and_go_on(report).map(Report::from)
 }
 
 enum Outcome {
@@ -129,7 +124,7 @@ async fn apply(global: &Global, args: &ApplyArgs, changes: &mut Changes) -> anyh
 
 /// The changes that were made, or that a dry run would make.
 struct Changes {
-    output: Output,
+    printer: Printer,
     lines: Vec<String>,
     /// The changes and warnings of all attempts.
     seen: BTreeSet<String>,
@@ -149,9 +144,7 @@ impl Changes {
             if !self.seen.insert(line.clone()) {
                 continue;
             }
-            if self.output == Output::Table {
-                print_and_go_on(&format!("{}\n", one_line(&line)))?;
-            }
+            self.printer.print_and_go_on(Report::empty().text(one_line(&line) + "\n"))?;
             self.lines.push(line);
         }
         Ok(())

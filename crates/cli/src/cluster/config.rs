@@ -10,9 +10,9 @@ use understudy_api::v1;
 use understudy_client::{Client, ClientError};
 use understudy_server::config::{Checked, check_file, check_permissions};
 
-use crate::args::{Output, parse_assignment};
+use crate::args::parse_assignment;
 use crate::exit::Exit;
-use crate::output::{Table, fields, one_line, print, print_json, print_note, yes_or_no};
+use crate::output::{Printer, Report, Table, fields, one_line, yes_or_no};
 
 #[derive(Debug, Args)]
 pub struct ConfigArgs {
@@ -56,12 +56,12 @@ pub enum ConfigCommand {
 /// Runs a subcommand. `connect` is only called if the subcommand needs a cluster.
 pub async fn run(
     command: ConfigCommand,
-    output: Output,
+    printer: Printer,
     connect: impl AsyncFnOnce() -> anyhow::Result<Client>,
-) -> anyhow::Result<Exit> {
+) -> anyhow::Result<Report> {
     match command {
-        ConfigCommand::Show { name } => show(&connect().await?, output, name.as_deref()).await,
-        ConfigCommand::Get { name } => get(&connect().await?, output, &name).await,
+        ConfigCommand::Show { name } => show(&connect().await?, name.as_deref()).await,
+        ConfigCommand::Get { name } => get(&connect().await?, &name).await,
         ConfigCommand::Set { assignments } => {
             let mut settings = std::collections::HashMap::new();
             for (name, value) in assignments {
@@ -70,48 +70,37 @@ pub async fn run(
                 }
             }
             let request = v1::SetSettingsRequest { settings, ..Default::default() };
-            set(&connect().await?, output, request).await
+            set(&connect().await?, request).await
         }
         ConfigCommand::Reset { names } => {
             let request = v1::SetSettingsRequest { reset: names, ..Default::default() };
-            set(&connect().await?, output, request).await
+            set(&connect().await?, request).await
         }
-        ConfigCommand::Check { file } => check(output, &file),
+        ConfigCommand::Check { file } => check(printer, &file),
     }
 }
 
-async fn show(client: &Client, output: Output, name: Option<&str>) -> anyhow::Result<Exit> {
+async fn show(client: &Client, name: Option<&str>) -> anyhow::Result<Report> {
     let response = client.show_settings(name.unwrap_or_default()).await?;
-    match (output, name) {
-        (Output::Json, _) => print_json(&response.settings)?,
-        (Output::Table, Some(_)) => print(&response.settings.iter().map(setting_text).collect::<String>())?,
-        (Output::Table, None) => print(&settings_text(&response))?,
-    }
-    Ok(Exit::Done)
+    let text = match name {
+        Some(_) => response.settings.iter().map(setting_text).collect(),
+        None => settings_text(&response),
+    };
+    Ok(Report::new(text, &response.settings))
 }
 
-async fn get(client: &Client, output: Output, name: &str) -> anyhow::Result<Exit> {
+async fn get(client: &Client, name: &str) -> anyhow::Result<Report> {
     let setting = client.show_settings(name).await?.settings.pop().context("the server returned no setting")?;
-    match output {
-        Output::Json => print_json(&setting)?,
-        Output::Table => print(&format!("{}\n", one_line(&setting.value)))?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(format!("{}\n", one_line(&setting.value)), &setting))
 }
 
-async fn set(client: &Client, output: Output, request: v1::SetSettingsRequest) -> anyhow::Result<Exit> {
+async fn set(client: &Client, request: v1::SetSettingsRequest) -> anyhow::Result<Report> {
     let response = client.set_settings(request).await?;
-    match output {
-        Output::Json => print_json(&response)?,
-        Output::Table => print(&changes_text(&response))?,
-    }
-    if !response.warning.is_empty() {
-        print_note(format!("warning: {}", response.warning));
-    }
-    Ok(Exit::Done)
+    let warning = (!response.warning.is_empty()).then(|| format!("warning: {}", response.warning));
+    Ok(Report::new(changes_text(&response), &response).notes(warning))
 }
 
-fn check(output: Output, file: &Path) -> anyhow::Result<Exit> {
+fn check(printer: Printer, file: &Path) -> anyhow::Result<Report> {
     let mut checked = check_file(file);
     // A pipe can be read only once.
     if file.is_file() {
@@ -120,15 +109,13 @@ fn check(output: Output, file: &Path) -> anyhow::Result<Exit> {
 
     let Checked { errors, warnings } = checked;
     let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
-    if output == Output::Table {
-        warnings.iter().for_each(|warning| print_note(format!("warning: {warning}")));
+    printer.print(Report::empty().text_notes(warnings.iter().map(|warning| format!("warning: {warning}"))))?;
+
+    let json = JsonChecked { ok: errors.is_empty(), errors: &errors, warnings: &warnings };
+    if errors.is_empty() {
+        return Ok(Report::new(format!("{}: no errors\n", file.display()), json));
     }
-    match output {
-        Output::Json => print_json(&JsonChecked { ok: errors.is_empty(), errors: &errors, warnings: &warnings })?,
-        Output::Table if errors.is_empty() => print(&format!("{}: no errors\n", file.display()))?,
-        Output::Table => errors.iter().for_each(|error| print_note(format!("error: {error}"))),
-    }
-    Ok(if errors.is_empty() { Exit::Done } else { Exit::Failed })
+    Ok(Report::from(Exit::Failed).json(json).text_notes(errors.iter().map(|error| format!("error: {error}"))))
 }
 
 /// Makes an empty value visible.

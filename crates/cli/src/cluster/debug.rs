@@ -13,9 +13,7 @@ use tempfile::NamedTempFile;
 use understudy_api::v1;
 use understudy_client::Client;
 
-use crate::args::Output;
-use crate::exit::Exit;
-use crate::output::{bytes_text, print_note, report};
+use crate::output::{Report, bytes_text, print_note};
 use crate::version;
 
 /// The one directory in the archive.
@@ -31,7 +29,7 @@ pub enum DebugCommand {
     },
 }
 
-pub async fn run(client: &Client, output: Output, command: DebugCommand) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, command: DebugCommand) -> anyhow::Result<Report> {
     let DebugCommand::Bundle { file } = command;
     let path = file.unwrap_or_else(|| format!("{ROOT}-{}.tar.gz", chrono::Utc::now().format("%Y%m%dT%H%M%SZ")).into());
     ensure!(!path.exists(), "{} exists already; remove it, or name another file", path.display());
@@ -51,7 +49,7 @@ pub async fn run(client: &Client, output: Output, command: DebugCommand) -> anyh
     summary["file"] = path.display().to_string().into();
     summary["bytes"] = bytes.into();
     let contents = "it has names and addresses of nodes, and no secret, key or value";
-    report(output, &format!("wrote {} ({}); {contents}\n", path.display(), bytes_text(bytes)), &summary)
+    Ok(Report::new(format!("wrote {} ({}); {contents}\n", path.display(), bytes_text(bytes)), &summary))
 }
 
 /// Returns the summary, which is also the last file of the archive.

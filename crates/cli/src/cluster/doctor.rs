@@ -10,18 +10,14 @@ use understudy_types::{command_for, unix_ms};
 
 use super::reach::{statuses, unreached, with_waits};
 use super::status::restorable_text;
-use crate::args::Output;
 use crate::exit::Exit;
-use crate::output::{one_line, print, print_json};
+use crate::output::{Report, one_line};
 
-pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client) -> anyhow::Result<Report> {
     let (findings, status) = findings(client).await?;
     let restore = status.repository_health().map(|health| format!("\na restore is {}\n", restorable_text(health)));
-    match output {
-        Output::Json => print_json(&findings)?,
-        Output::Table => print(&(text(&findings) + &restore.unwrap_or_default()))?,
-    }
-    Ok(if findings.iter().any(|finding| finding.failing) { Exit::Negative } else { Exit::Done })
+    let exit = if findings.iter().any(|finding| finding.failing) { Exit::Negative } else { Exit::Done };
+    Ok(Report::new(text(&findings) + &restore.unwrap_or_default(), &findings).exit(exit))
 }
 
 /// The findings of a server, unless it could examine fewer members than this machine can, and those that only a client can make.

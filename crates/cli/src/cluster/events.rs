@@ -3,17 +3,11 @@
 use understudy_api::v1;
 use understudy_client::Client;
 
-use crate::args::Output;
-use crate::exit::Exit;
-use crate::output::{Table, print, print_json, value_or_dash};
+use crate::output::{Report, Table, value_or_dash};
 
-pub async fn events(client: &Client, output: Output, limit: u32) -> anyhow::Result<Exit> {
+pub async fn events(client: &Client, limit: u32) -> anyhow::Result<Report> {
     let events = client.events(limit).await?;
-    match output {
-        Output::Table => print(&events_text(&events))?,
-        Output::Json => print_json(&events)?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(events_text(&events), &events))
 }
 
 fn events_text(events: &[v1::Event]) -> String {
@@ -24,13 +18,9 @@ fn events_text(events: &[v1::Event]) -> String {
         .render()
 }
 
-pub async fn why(client: &Client, output: Output) -> anyhow::Result<Exit> {
+pub async fn why(client: &Client) -> anyhow::Result<Report> {
     let answer = client.explain().await?;
-    match output {
-        Output::Table => print(&text(&answer))?,
-        Output::Json => print_json(&answer)?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(text(&answer), &answer))
 }
 
 fn text(answer: &v1::ExplainResponse) -> String {

@@ -8,10 +8,8 @@ use understudy_api::v1;
 use understudy_client::{Client, ClientError};
 use understudy_types::command_for;
 
-use crate::args::Output;
 use crate::backup::carried::{CarriedOver, Life};
-use crate::exit::Exit;
-use crate::output::{print, print_json, print_note, report};
+use crate::output::{Report, print_note};
 
 #[derive(Debug, Args)]
 pub struct FailoverArgs {
@@ -23,7 +21,7 @@ pub struct FailoverArgs {
     pub allow_data_loss: bool,
 }
 
-pub async fn run(client: &Client, output: Output, args: FailoverArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, args: FailoverArgs) -> anyhow::Result<Report> {
     // The first attempt accepts no loss, because its refusal says what may be lost. Released servers tell this refusal
     // from others only by its text.
     let (done, is_loss_accepted) = match client.failover(args.to.clone(), false).await {
@@ -39,14 +37,13 @@ pub async fn run(client: &Client, output: Output, args: FailoverArgs) -> anyhow:
     }
 
     let text = format!("{} is the primary now, on timeline {}\n", done.to, done.timeline);
-    if is_loss_accepted {
+    let report = if is_loss_accepted {
         let carried = CarriedOver::ask(client).await;
-        report(output, &(text + &carried.text(Life::AfterLoss)), &carried.json(&done))?;
+        Report::new(text + &carried.text(Life::AfterLoss), carried.json(&done))
     } else {
-        report(output, &text, &done)?;
-    }
-    super::switchover::check_moved(args.to.as_deref(), &done.to, &done.missed_reason)?;
-    Ok(Exit::Done)
+        Report::new(text, &done)
+    };
+    Ok(report.fail_if(super::switchover::check_moved(args.to.as_deref(), &done.to, &done.missed_reason)))
 }
 
 /// The middle of a refusal of the form "not possible: what may be lost; advice".
@@ -56,7 +53,7 @@ fn possible_loss(refusal: &str) -> &str {
 }
 
 /// Changes whether the cluster replaces a failed primary by itself.
-pub async fn set_automatic(client: &Client, output: Output, is_on: bool) -> anyhow::Result<Exit> {
+pub async fn set_automatic(client: &Client, is_on: bool) -> anyhow::Result<Report> {
     let value = if is_on { "on" } else { "off" };
     let settings = HashMap::from([("automatic_failover".to_owned(), value.to_owned())]);
     let done = client.set_settings(v1::SetSettingsRequest { settings, ..Default::default() }).await?;
@@ -70,9 +67,5 @@ pub async fn set_automatic(client: &Client, output: Output, is_on: bool) -> anyh
             )
         }
     };
-    match output {
-        Output::Table => print(&text)?,
-        Output::Json => print_json(&done)?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(text, &done))
 }

@@ -4,17 +4,12 @@ use understudy_api::{convert, v1};
 use understudy_client::{Client, ReadOptions, ReadPreference, StatusError};
 use understudy_types::{Lsn, Position, TimelineId};
 
-use crate::args::{Moment, Output, ReadArgs, ReadFrom};
-use crate::exit::Exit;
-use crate::output::{Table, lsn_text, millis_text, or_dash, print, print_json, value_or_dash};
+use crate::args::{Moment, ReadArgs, ReadFrom};
+use crate::output::{Report, Table, lsn_text, millis_text, or_dash, value_or_dash};
 
-pub async fn run(client: &Client, output: Output) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client) -> anyhow::Result<Report> {
     let history = longest(client).await?;
-    match output {
-        Output::Table => print(&table(&history))?,
-        Output::Json => print_json(&history.entries)?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(table(&history), &history.entries))
 }
 
 /// The longest history that an endpoint returns.

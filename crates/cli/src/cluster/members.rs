@@ -7,11 +7,9 @@ use understudy_client::{Client, ClientError, preferred_status};
 use understudy_types::address;
 use understudy_types::text::KEEP_OLD_DIRECTORY;
 
-use crate::args::Output;
 use crate::backup::carried::{CarriedOver, Life};
 use crate::cluster::verify::{ReseedArgs, reseed};
-use crate::exit::Exit;
-use crate::output::{Table, or_dash, print, print_json, report, report_unchanged, yes_or_no};
+use crate::output::{Report, Table, or_dash, yes_or_no};
 
 #[derive(Debug, Subcommand)]
 pub enum MembersCommand {
@@ -63,58 +61,59 @@ pub struct ReplaceArgs {
     pub peer_address: Option<String>,
 }
 
-pub async fn run(client: &Client, output: Output, command: MembersCommand) -> anyhow::Result<Exit> {
-    let (text, json) = match command {
-        MembersCommand::List => return list(client, output).await,
-        MembersCommand::Reseed(args) => return reseed(client, output, args).await,
-        MembersCommand::Replace(args) => return replace(client, output, args).await,
-        MembersCommand::Add { peer_address, if_not_exists } => {
-            let is_there = |member: &v1::MemberStatus| member.peer_address == address::bare(&peer_address);
-            let unchanged = || report_unchanged(output, &format!("the server at {peer_address} is a member already"));
-            // The client does not take the refusal as final, and would repeat the call until --timeout.
-            if if_not_exists && has_member(client, is_there).await.unwrap_or(false) {
-                return unchanged();
-            }
-
-            let name = match client.add_member(&peer_address).await {
-                Err(_) if if_not_exists && has_member(client, is_there).await? => return unchanged(),
-                added => added?,
-            };
-            (format!("{name} is a member now and copies the data; see understudy status\n"), json!({ "added": name }))
-        }
-        MembersCommand::Remove { name, if_exists } => {
-            let is_named = |member: &v1::MemberStatus| member.name.eq_ignore_ascii_case(&name);
-            let node_id = match client.remove_member(&name).await {
-                Err(ClientError::Invalid { .. }) if if_exists && !has_member(client, is_named).await? => {
-                    return report_unchanged(output, &format!("{name} is not a member"));
-                }
-                removed => removed?,
-            };
-            let text = format!("{name} is not a member any more; stop its server, and {KEEP_OLD_DIRECTORY}\n");
-            (text, json!({ "removed": name, "node_id": node_id }))
-        }
-        MembersCommand::Admit { names } => {
-            for name in &names {
-                client.admit_member(name).await?;
-            }
-            (format!("admitted {}\n", names.join(", ")), json!({ "admitted": names }))
-        }
-        MembersCommand::SetAddress { name, peer_address } => {
-            return set_address(client, output, &name, &peer_address).await;
-        }
-    };
-    match output {
-        Output::Table => print(&text)?,
-        Output::Json => print_json(&json)?,
+pub async fn run(client: &Client, command: MembersCommand) -> anyhow::Result<Report> {
+    match command {
+        MembersCommand::List => list(client).await,
+        MembersCommand::Add { peer_address, if_not_exists } => add(client, &peer_address, if_not_exists).await,
+        MembersCommand::Remove { name, if_exists } => remove(client, &name, if_exists).await,
+        MembersCommand::Replace(args) => replace(client, args).await,
+        MembersCommand::Reseed(args) => reseed(client, args).await,
+        MembersCommand::Admit { names } => admit(client, &names).await,
+        MembersCommand::SetAddress { name, peer_address } => set_address(client, &name, &peer_address).await,
     }
-    Ok(Exit::Done)
+}
+
+async fn add(client: &Client, peer_address: &str, if_not_exists: bool) -> anyhow::Result<Report> {
+    let is_there = |member: &v1::MemberStatus| member.peer_address == address::bare(peer_address);
+    let unchanged = || Ok(Report::unchanged(&format!("the server at {peer_address} is a member already")));
+    // The client does not take the refusal as final, and would repeat the call until --timeout.
+    if if_not_exists && has_member(client, is_there).await.unwrap_or(false) {
+        return unchanged();
+    }
+
+    let name = match client.add_member(peer_address).await {
+        Err(_) if if_not_exists && has_member(client, is_there).await? => return unchanged(),
+        added => added?,
+    };
+    let text = format!("{name} is a member now and copies the data; see understudy status\n");
+    Ok(Report::new(text, json!({ "added": name })))
+}
+
+async fn remove(client: &Client, name: &str, if_exists: bool) -> anyhow::Result<Report> {
+    let is_named = |member: &v1::MemberStatus| member.name.eq_ignore_ascii_case(name);
+    let node_id = match client.remove_member(name).await {
+        Err(ClientError::Invalid { .. }) if if_exists && !has_member(client, is_named).await? => {
+            return Ok(Report::unchanged(&format!("{name} is not a member")));
+        }
+        removed => removed?,
+    };
+
+    let text = format!("{name} is not a member any more; stop its server, and {KEEP_OLD_DIRECTORY}\n");
+    Ok(Report::new(text, json!({ "removed": name, "node_id": node_id })))
+}
+
+async fn admit(client: &Client, names: &[String]) -> anyhow::Result<Report> {
+    for name in names {
+        client.admit_member(name).await?;
+    }
+    Ok(Report::new(format!("admitted {}\n", names.join(", ")), json!({ "admitted": names })))
 }
 
 async fn has_member(client: &Client, is_wanted: impl Fn(&v1::MemberStatus) -> bool) -> anyhow::Result<bool> {
     Ok(client.preferred_status().await?.members.iter().any(is_wanted))
 }
 
-async fn set_address(client: &Client, output: Output, name: &str, peer_address: &str) -> anyhow::Result<Exit> {
+async fn set_address(client: &Client, name: &str, peer_address: &str) -> anyhow::Result<Report> {
     let was_writable = client.preferred_status().await.is_ok_and(|status| status.writable);
     client.set_member_address(name, peer_address).await?;
 
@@ -122,23 +121,18 @@ async fn set_address(client: &Client, output: Output, name: &str, peer_address: 
     let json = json!({ "name": name, "peer_address": peer_address });
     if was_writable {
         // The member catches up with the primary, so its disk brings nothing back.
-        return report(output, &text, &json);
+        return Ok(Report::new(text, json));
     }
 
     let carried = CarriedOver::ask_after_move(client).await;
-    report(output, &(text + &carried.text(Life::Moved)), &carried.json(&json))
+    Ok(Report::new(text + &carried.text(Life::Moved), carried.json(&json)))
 }
 
-async fn list(client: &Client, output: Output) -> anyhow::Result<Exit> {
+async fn list(client: &Client) -> anyhow::Result<Report> {
     let answers = client.try_status().await?;
     let mut members = preferred_status(&answers)?.members.clone();
     members.sort_by(|first, second| first.name.cmp(&second.name));
-    match output {
-        Output::Table => print(&table(&members))?,
-        Output::Json => print_json(&members)?,
-    }
-    super::reach::warn(&answers);
-    Ok(Exit::Done)
+    Ok(Report::new(table(&members), &members).notes(super::reach::warnings(&answers)))
 }
 
 fn table(members: &[v1::MemberStatus]) -> String {
@@ -156,14 +150,11 @@ fn table(members: &[v1::MemberStatus]) -> String {
 }
 
 /// Replaces a member with the empty node at its address.
-async fn replace(client: &Client, output: Output, args: ReplaceArgs) -> anyhow::Result<Exit> {
+async fn replace(client: &Client, args: ReplaceArgs) -> anyhow::Result<Report> {
     let done = client.replace_member(args.name.as_str(), args.peer_address).await?;
-    match output {
-        Output::Table => print(&format!(
-            "{}: node {} replaced node {} and is now copying the data; see understudy status\n",
-            args.name, done.new_node_id, done.old_node_id
-        ))?,
-        Output::Json => print_json(&done)?,
-    }
-    Ok(Exit::Done)
+    let text = format!(
+        "{}: node {} replaced node {} and is now copying the data; see understudy status\n",
+        args.name, done.new_node_id, done.old_node_id
+    );
+    Ok(Report::new(text, done))
 }

@@ -4,8 +4,7 @@ use understudy_api::status::{own_wait, show_waiting};
 use understudy_api::v1;
 use understudy_client::{Client, NodeAnswer, preferred_status};
 
-use crate::exit::Exit;
-use crate::output::print_note;
+use crate::output::{Printer, Report};
 
 type Answers = [NodeAnswer<v1::StatusResponse>];
 
@@ -45,19 +44,18 @@ pub fn with_waits(status: &v1::StatusResponse, answers: &Answers) -> v1::StatusR
     status
 }
 
-/// Runs a command that prints the report of one server, and then names the members that this client cannot reach.
-pub async fn report(
+/// Runs a command that reports the view of one server, and then names the members that this client cannot reach. The report is
+/// printed first, because a frozen member delays the warnings.
+pub async fn with_warnings(
     client: Client,
-    command: impl AsyncFnOnce(&Client) -> anyhow::Result<Exit>,
-) -> anyhow::Result<Exit> {
-    let exit = command(&client).await?;
-    warn(&client.status().await);
-    Ok(exit)
+    printer: Printer,
+    command: impl AsyncFnOnce(&Client) -> anyhow::Result<Report>,
+) -> anyhow::Result<Report> {
+    let exit = printer.print(command(&client).await?)?;
+    Ok(Report::from(exit).notes(warnings(&client.status().await)))
 }
 
-pub fn warn(answers: &Answers) {
-    let Ok(status) = preferred_status(answers) else { return };
-    for (_, text) in unreached(status, answers) {
-        print_note(format!("warning: {text}"));
-    }
+pub fn warnings(answers: &Answers) -> Vec<String> {
+    let Ok(status) = preferred_status(answers) else { return Vec::new() };
+    unreached(status, answers).into_iter().map(|(_, text)| format!("warning: {text}")).collect()
 }

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use serde_json::json;
 use tokio::time::timeout;
 use understudy_api::v1;
 use understudy_client::{Client, Restarted, Stopped};
 
-use crate::args::Output;
-use crate::exit::Exit;
-use crate::output::{bytes_text, millis_text, print, print_json, print_note};
+use crate::output::{Printer, Report, bytes_text, millis_text, print_note};
 
 const SWITCH_MAX: Duration = Duration::from_secs(3);
 
@@ -47,7 +46,7 @@ pub struct RestartArgs {
 }
 
 /// Waits until the server has stopped, or until `deadline`.
-pub async fn stop(client: &Client, output: Output, deadline: Duration, args: StopArgs) -> anyhow::Result<Exit> {
+pub async fn stop(client: &Client, deadline: Duration, args: StopArgs) -> anyhow::Result<Report> {
     let mode = match args.mode {
         StopMode::Smart => v1::StopMode::Smart,
         StopMode::Fast => v1::StopMode::Fast,
@@ -69,13 +68,8 @@ pub async fn stop(client: &Client, output: Output, deadline: Duration, args: Sto
         Stopped::Ended => ("stopped", "has stopped"),
         Stopped::Draining => ("stopping", "takes no new requests, and stops when the open ones have ended"),
     };
-    match output {
-        Output::Table => print(&format!("{} {text}\n", args.name))?,
-        Output::Json => {
-            print_json(&serde_json::json!({ field: args.name, "unarchived_bytes": answer.unarchived_bytes }))?
-        }
-    }
-    Ok(Exit::Done)
+    let json = json!({ field: args.name, "unarchived_bytes": answer.unarchived_bytes });
+    Ok(Report::new(format!("{} {text}\n", args.name), json))
 }
 
 /// A forced stop may cost the majority, without which the primary cannot complete its last segment for the archive.
@@ -89,26 +83,26 @@ async fn end_segment_while_possible(client: &Client) {
 /// Restarts one server, or all of them. `timeout` is the time for each server.
 pub async fn restart(
     client: &Client,
-    output: Output,
+    printer: Printer,
     timeout: Option<Duration>,
     args: RestartArgs,
-) -> anyhow::Result<Exit> {
+) -> anyhow::Result<Report> {
     if let Some(name) = &args.name {
-        print_restarted(output, &client.restart(name, timeout).await?, 1, 1)?;
-        return Ok(Exit::Done);
+        return Ok(restarted_report(&client.restart(name, timeout).await?, 1, 1));
     }
+
     let mut rolling = client.rolling_restart(timeout).await?;
     let count = rolling.remaining();
     while let Some(restarted) = rolling.next().await? {
-        print_restarted(output, &restarted, count - rolling.remaining(), count)?;
+        printer.print(restarted_report(&restarted, count - rolling.remaining(), count))?;
     }
-    Ok(Exit::Done)
+    Ok(Report::empty())
 }
 
-fn print_restarted(output: Output, restarted: &Restarted, number: usize, count: usize) -> anyhow::Result<()> {
+fn restarted_report(restarted: &Restarted, number: usize, count: usize) -> Report {
     let Restarted { name, took, .. } = restarted;
-    match output {
-        Output::Table => Ok(print(&format!("{name} is back after {}, {number} of {count}\n", millis_text(*took)))?),
-        Output::Json => print_json(&serde_json::json!({ "restarted": name, "seconds": took.as_secs_f64() })),
-    }
+    Report::new(
+        format!("{name} is back after {}, {number} of {count}\n", millis_text(*took)),
+        json!({ "restarted": name, "seconds": took.as_secs_f64() }),
+    )
 }

@@ -23,28 +23,23 @@ use self::archive::{archive_line, archiver_line, backup_lines, restore_line};
 use self::args::StatusArgs;
 use self::members::{binaries, members};
 use super::reach::{unreached_text, with_waits};
-use crate::args::Output;
 use crate::data::usage::totals_line;
 use crate::exit::Exit;
-use crate::output::{
-    bytes_text, fields, json_line, millis_text, one_line, or_dash, print, print_bytes, print_note, value_or_dash,
-};
+use crate::output::{Printer, Report, bytes_text, fields, millis_text, one_line, or_dash, value_or_dash};
 
 const POLL: Duration = Duration::from_millis(100);
 /// Moves the cursor of the terminal to the first line and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[J";
 
 /// Prints the status once, or repeatedly. The exit code tells whether the cluster accepts writes.
-pub async fn run(client: &Client, output: Output, deadline: Duration, args: StatusArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, printer: Printer, deadline: Duration, args: StatusArgs) -> anyhow::Result<Report> {
     if args.watch {
-        return watch(client, output, args).await;
+        return watch(client, printer, args).await;
     }
     if let Some(name) = &args.wait_for {
         wait_for(client, name, Instant::now() + deadline).await?;
     }
-    let (report, exit) = report(client, output, args.wait_for.is_some()).await?;
-    print(&report)?;
-    Ok(exit)
+    report(client, args.wait_for.is_some()).await
 }
 
 /// Waits until the member works and votes, or until a server without a cluster answers reads.
@@ -95,22 +90,17 @@ fn outdated(
 }
 
 /// Repeats the status until the process ends, also while no node answers.
-async fn watch(client: &Client, output: Output, args: StatusArgs) -> anyhow::Result<Exit> {
-    let is_terminal = stdout().is_terminal();
+async fn watch(client: &Client, printer: Printer, args: StatusArgs) -> anyhow::Result<Report> {
+    let (before, after) = if stdout().is_terminal() { (CLEAR, "") } else { ("", "\n") };
     let mut interval = tokio::time::interval(args.interval.0);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
-        match (output, report(client, output, false).await) {
-            (Output::Json, Ok((report, _))) => print(&report)?,
-            (Output::Json, Err(error)) => print_note(format!("error: {error}")),
-            (Output::Table, report) => {
-                let report = report.map_or_else(|error| format!("{error}\n"), |(report, _)| report);
-                let (before, after) = if is_terminal { (CLEAR, "") } else { ("", "\n") };
-                print_bytes(before.as_bytes())?;
-                print(&format!("{}\n{report}{after}", now_text()))?;
-            }
-        }
+        let status = report(client, false)
+            .await
+            .unwrap_or_else(|error| Report::empty().text(format!("{error}\n")).json_notes([format!("error: {error}")]));
+        let heading = Report::empty().bytes(before.as_bytes()).text(now_text() + "\n");
+        printer.print(heading.then(status).text(after))?;
     }
 }
 
@@ -120,16 +110,18 @@ fn now_text() -> String {
 }
 
 /// After a wait, a server that is not meant to accept writes is no failure.
-async fn report(client: &Client, output: Output, has_waited: bool) -> anyhow::Result<(String, Exit)> {
+async fn report(client: &Client, has_waited: bool) -> anyhow::Result<Report> {
     let answers = client.try_status().await?;
     let status = preferred_status(&answers)?;
-    let (silent, outside) = (silent(&answers), outside(&answers, status));
-    let report = match output {
-        Output::Table => text(&with_waits(status, &answers), &silent, &outside),
-        Output::Json => json_line(&JsonStatus { status, silent: &silent, outside: &outside })?,
-    };
+    let silent = silent(&answers);
+    let outside = outside(&answers, status);
+
+    let report = Report::new(
+        text(&with_waits(status, &answers), &silent, &outside),
+        JsonStatus { status, silent: &silent, outside: &outside },
+    );
     let is_good = if has_waited { not_working(status).is_none() } else { status.writable };
-    Ok((report, if is_good { Exit::Done } else { Exit::Negative }))
+    Ok(report.exit(if is_good { Exit::Done } else { Exit::Negative }))
 }
 
 /// A node that did not answer.

@@ -7,9 +7,8 @@ use understudy_api::status::is_heard;
 use understudy_api::{convert, v1};
 use understudy_client::Client;
 
-use crate::args::{Output, parse_time};
-use crate::exit::Exit;
-use crate::output::{millis_text, print, print_json, report, report_unchanged};
+use crate::args::parse_time;
+use crate::output::{Report, millis_text};
 
 #[derive(Debug, Args)]
 pub struct SwitchoverArgs {
@@ -27,25 +26,26 @@ pub struct SwitchoverArgs {
     pub if_needed: bool,
 }
 
-pub async fn run(client: &Client, output: Output, args: SwitchoverArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, args: SwitchoverArgs) -> anyhow::Result<Report> {
     let SwitchoverArgs { to, at, cancel, if_needed } = args;
     if at.is_some() || cancel {
-        return schedule(client, output, to, at).await;
+        return schedule(client, to, at).await;
     }
 
     let status = client.preferred_status().await?;
     check_primary(&status)?;
     if if_needed && to.as_ref().is_some_and(|to| to.eq_ignore_ascii_case(&status.primary)) {
-        return report_unchanged(output, &format!("{} is the primary already", status.primary));
+        return Ok(Report::unchanged(&format!("{} is the primary already", status.primary)));
     }
 
     let done = client.switchover(to.clone()).await?;
     super::verify::warn_if_doubted(&status, &done.to);
 
-    report(output, &outcome_text(&done), &done)?;
-    check_moved(to.as_deref(), &done.to, &done.missed_reason)?;
-    anyhow::ensure!(done.to != done.from, "the primary has not moved; see understudy status");
-    Ok(Exit::Done)
+    let moved = check_moved(to.as_deref(), &done.to, &done.missed_reason).and_then(|()| {
+        anyhow::ensure!(done.to != done.from, "the primary has not moved; see understudy status");
+        Ok(())
+    });
+    Ok(Report::new(outcome_text(&done), &done).fail_if(moved))
 }
 
 fn outcome_text(done: &v1::SwitchoverResponse) -> String {
@@ -81,21 +81,18 @@ fn check_primary(status: &v1::StatusResponse) -> anyhow::Result<()> {
 }
 
 /// Cancels the scheduled switchover if there is no time.
-async fn schedule(
-    client: &Client,
-    output: Output,
-    to: Option<String>,
-    at: Option<DateTime<Utc>>,
-) -> anyhow::Result<Exit> {
+async fn schedule(client: &Client, to: Option<String>, at: Option<DateTime<Utc>>) -> anyhow::Result<Report> {
     let replaced = client.preferred_status().await?.scheduled;
     let scheduled = client.schedule_switchover(to, at.map(Into::into)).await?;
-    match output {
-        Output::Table if scheduled.is_empty() => print("no switchover is scheduled any more\n")?,
-        Output::Table if replaced.is_empty() => print(&format!("scheduled: {scheduled}\n"))?,
-        Output::Table => print(&format!("scheduled: {scheduled}, instead of {replaced}\n"))?,
-        Output::Json => print_json(&v1::ScheduleSwitchoverResponse { scheduled })?,
-    }
-    Ok(Exit::Done)
+
+    let text = if scheduled.is_empty() {
+        "no switchover is scheduled any more\n".to_owned()
+    } else if replaced.is_empty() {
+        format!("scheduled: {scheduled}\n")
+    } else {
+        format!("scheduled: {scheduled}, instead of {replaced}\n")
+    };
+    Ok(Report::new(text, v1::ScheduleSwitchoverResponse { scheduled }))
 }
 
 #[cfg(test)]

@@ -8,10 +8,10 @@ use serde_json::{Map, Value, json};
 use understudy_api::{convert, v1};
 use understudy_client::Client;
 
-use crate::args::{Output, Span};
+use crate::args::Span;
 use crate::backup::report::shell_word;
 use crate::exit::Exit;
-use crate::output::{Table, counted, duration_text, insert_bytes, one_line, position_text, print_note, report};
+use crate::output::{Report, Table, counted, duration_text, insert_bytes, one_line, position_text, print_note};
 
 /// JSON has the whole keys.
 const KEY_CHARS_MAX: usize = 80;
@@ -49,7 +49,7 @@ pub fn warn_if_doubted(status: &v1::StatusResponse, primary: &str) {
     }
 }
 
-pub async fn run(client: &Client, output: Output, args: VerifyArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, args: VerifyArgs) -> anyhow::Result<Report> {
     let request =
         v1::VerifyRequest { wait: args.wait.map(|wait| convert::duration_message(wait.0)), gentle: args.gentle };
     let spinner = ProgressBar::new_spinner();
@@ -76,13 +76,13 @@ pub async fn run(client: &Client, output: Output, args: VerifyArgs) -> anyhow::R
     {
         reads = reads_text(range, &status);
     }
-    report(output, &text(&found, &amount_text(keys, bytes), &reads), &json)?;
 
-    Ok(match () {
+    let exit = match () {
         () if found.difference.is_some() || !found.wrong_counts.is_empty() => Exit::Negative,
         () if found.skipped.iter().any(|member| !member.expected) => Exit::Failed,
         () => Exit::Done,
-    })
+    };
+    Ok(Report::new(text(&found, &amount_text(keys, bytes), &reads), json).exit(exit))
 }
 
 fn amount_text(keys: u64, bytes: u64) -> String {
@@ -169,7 +169,7 @@ fn ranges_text(found: &v1::VerifyReport) -> String {
     }
 }
 
-pub async fn reseed(client: &Client, output: Output, args: ReseedArgs) -> anyhow::Result<Exit> {
+pub async fn reseed(client: &Client, args: ReseedArgs) -> anyhow::Result<Report> {
     let ReseedArgs { name, from, cancel } = args;
     let request = v1::ReseedRequest { name: name.clone(), from: from.unwrap_or_default(), cancel };
     let sources = client.reseed_member(request).await?.sources;
@@ -182,7 +182,7 @@ pub async fn reseed(client: &Client, output: Output, args: ReseedArgs) -> anyhow
             sources.join(" or ")
         )
     };
-    report(output, &text, &json!({ "name": name, "sources": sources }))
+    Ok(Report::new(text, json!({ "name": name, "sources": sources })))
 }
 
 /// The lines of `status`, with their names.

@@ -4,7 +4,10 @@ use understudy_client::{ReadOptions, ReadPreference};
 use understudy_types::{Lsn, Position, SessionToken, TimelineId};
 
 use super::*;
-use crate::args::Output;
+
+fn format_of(cli: &Cli) -> String {
+    clap::ValueEnum::to_possible_value(&cli.printer()).expect("a name").get_name().to_owned()
+}
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(line.split_whitespace())
@@ -19,7 +22,7 @@ fn clap_accepts_the_definition_of_the_command_line() {
 fn global_flags_are_accepted_after_the_command() {
     let cli = parse("understudy status --endpoints a:1,b:2 -o json --timeout 250ms").expect("a command line");
     assert_eq!(cli.global.endpoints, ["a:1", "b:2"]);
-    assert_eq!(cli.global.output, Output::Json);
+    assert_eq!(format_of(&cli), "json");
     assert_eq!(cli.global.options().deadline, Duration::from_millis(250));
 }
 
@@ -124,8 +127,9 @@ fn scan_and_watch_take_a_prefix_with_and_without_the_flag() {
 #[test]
 fn a_transaction_has_negative_numbers_and_flags_anywhere() {
     let cli = parse("understudy txn incr k -1 -o json get k -- put k -v").expect("a command line");
+    assert_eq!(format_of(&cli), "json");
     let Command::Txn(args) = cli.command else { panic!("{cli:?}") };
-    assert_eq!((args.words.join(" ").as_str(), cli.global.output), ("incr k -1 get k put k -v", Output::Json));
+    assert_eq!(args.words.join(" "), "incr k -1 get k put k -v");
 }
 
 #[test]

@@ -25,9 +25,9 @@ use understudy_workload::{Latencies, SCAN_KEYS, Schedule, key_in, keys_per_commi
 
 use super::load::signals;
 use super::lock::process::Signals;
-use crate::args::{Output, Span, parse_size};
-use crate::exit::{Exit, repeatable};
-use crate::output::{Table, print_note, report, value_or_dash};
+use crate::args::{Span, parse_size};
+use crate::exit::repeatable;
+use crate::output::{Report, Table, print_note, value_or_dash};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the calls in flight may take after a signal.
@@ -154,7 +154,7 @@ impl EndSignals {
     }
 }
 
-pub async fn run(client: Client, output: Output, args: BenchArgs) -> Result<Exit> {
+pub async fn run(client: Client, args: BenchArgs) -> Result<Report> {
     let folder = format!("{}{}", args.prefix, Commit::new().id());
     let prefix = format!("{folder}/");
     let removal = command_for(client.system_id().await?, format!("delete --prefix {}", quoted(&prefix)));
@@ -192,10 +192,10 @@ pub async fn run(client: Client, output: Output, args: BenchArgs) -> Result<Exit
     if deleted.is_err() {
         print_note(format!("warning: keys may remain; to delete them, run: {removal}"));
     }
-    if !bench.totals.lock().is_empty() {
-        bench.print(output, elapsed.as_secs_f64())?;
-    }
-    ended.transpose().and(deleted).map(|_| Exit::Done)
+
+    let has_measured = !bench.totals.lock().is_empty();
+    let report = if has_measured { bench.report(elapsed.as_secs_f64()) } else { Report::empty() };
+    Ok(report.fail_if(ended.transpose().and(deleted)))
 }
 
 impl Bench {
@@ -313,7 +313,7 @@ impl Bench {
         print_note(format!("{} s: {rate:.0} calls per second{p99}", began.elapsed().as_secs()));
     }
 
-    fn print(&self, output: Output, seconds: f64) -> Result<Exit> {
+    fn report(&self, seconds: f64) -> Report {
         let rows: Vec<_> = self.totals.lock().iter().map(|(kind, calls)| Figures::of(kind, calls, seconds)).collect();
 
         let latency = |row: &Figures, ms: f64| value_or_dash((row.calls > 0).then(|| format!("{ms:.2} ms")));
@@ -331,6 +331,6 @@ impl Bench {
         for row in &rows {
             json[row.kind] = json!(row);
         }
-        report(output, &table.render(), &json)
+        Report::new(table.render(), json)
     }
 }

@@ -17,13 +17,13 @@ use understudy_import::{Import, ImportError, Imported, Progress, SnapshotImport,
 use understudy_net::tls::TlsFiles;
 use understudy_types::run_blocking;
 
-use crate::args::{Global, Output};
+use crate::args::Global;
 use crate::connect::password::{self, Secret, Source};
 use crate::connect::{self, Connection, expanded, user_name};
 use crate::data::load::signals;
 use crate::data::undo::advice::{SEPARATE_ATTEMPTS, UndoAdvice};
 use crate::exit::{Exit, UsageError};
-use crate::output::{JsonPosition, counted, duration_text, print_note, report};
+use crate::output::{JsonPosition, Report, counted, duration_text, print_note};
 
 #[derive(Debug, Subcommand)]
 pub enum ImportCommand {
@@ -80,7 +80,7 @@ pub struct ImportEtcdArgs {
 
 const INCOMPLETE: &str = "the import is incomplete, and continues when it is run again with --replace";
 
-pub async fn etcd(global: &Global, args: ImportEtcdArgs) -> anyhow::Result<Exit> {
+pub async fn etcd(global: &Global, args: ImportEtcdArgs) -> anyhow::Result<Report> {
     let client = connect::client(global).await?;
     let advice = UndoAdvice::ask_in_background(&client);
     let style =
@@ -119,10 +119,13 @@ pub async fn etcd(global: &Global, args: ImportEtcdArgs) -> anyhow::Result<Exit>
             print_note(SEPARATE_ATTEMPTS);
         }
     }
-    print_result(global.output, first, undo_command, imported.map_err(|error| anyhow!("{}; {INCOMPLETE}", why(error)))?)
+
+    let imported = imported.map_err(|error| anyhow!("{}; {INCOMPLETE}", why(error)))?;
+    let printed = global.output.print(result_report(first, undo_command, imported));
+    printed.map(Report::from).context("the import is complete, but its result cannot be printed")
 }
 
-fn not_begun(error: ImportError) -> anyhow::Result<Exit> {
+fn not_begun(error: ImportError) -> anyhow::Result<Report> {
     if let ImportError::Options(why) = error {
         return Err(UsageError(why).into());
     }
@@ -130,7 +133,7 @@ fn not_begun(error: ImportError) -> anyhow::Result<Exit> {
         return Err(error.into());
     }
     print_note(format!("error: {error}"));
-    Ok(Exit::Negative)
+    Ok(Exit::Negative.into())
 }
 
 async fn run_snapshot(import: &SnapshotImport) -> anyhow::Result<Imported> {
@@ -212,12 +215,7 @@ fn show(bar: &ProgressBar, step: Progress) {
     bar.tick();
 }
 
-fn print_result(
-    output: Output,
-    first: Option<Position>,
-    undo_command: Option<String>,
-    imported: Imported,
-) -> anyhow::Result<Exit> {
+fn result_report(first: Option<Position>, undo_command: Option<String>, imported: Imported) -> Report {
     let Imported { keys, leases, changes, repaired, removed, source_revision, revision, is_source_written } = imported;
     let text = format!(
         "imported {} and {}: equal to etcd at its revision {source_revision}\n\
@@ -243,13 +241,14 @@ fn print_result(
     if repaired > 0 {
         print_note(format!("note: the comparison has repaired {}", counted(repaired, "key")));
     }
-    report(output, &text, &json).context("the import is complete, but its result cannot be printed")?;
+
+    let report = Report::new(text, json);
     if !is_source_written {
-        return Ok(Exit::Done);
+        return report;
     }
-    print_note(format!(
+    let warning = format!(
         "warning: etcd is still written, and its changes after revision {source_revision} are missing here; stop its \
          clients, and run the command again with --replace"
-    ));
-    Ok(Exit::Negative)
+    );
+    report.notes([warning]).exit(Exit::Negative)
 }

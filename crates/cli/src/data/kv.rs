@@ -20,15 +20,12 @@ use understudy_types::limits::VALUE_BYTES_MAX;
 
 use self::args::{CommitArgs, DeleteArgs, GetArgs, PutArgs, ScanArgs};
 use self::item::{info_json, info_text};
-use self::outcome::{already_text, print_commit, reported, span_text};
-use crate::args::{KeyArgs, Output, RangeArgs};
+use self::outcome::{already_text, commit_report, span_text, write_report};
+use crate::args::{KeyArgs, RangeArgs};
 use crate::data::txn;
 use crate::data::undo::advice::{SEPARATE_ATTEMPTS, UndoAdvice};
 use crate::exit::{Exit, UsageError, repeatable};
-use crate::output::{
-    JsonPosition, Table, counted, insert_bytes, json_line, print, print_bytes, print_json, print_note, report,
-    value_text,
-};
+use crate::output::{JsonPosition, Printer, Report, Table, counted, insert_bytes, print_note, value_text};
 
 /// The maximum length of a key in a message or in a table on a terminal, and of a value in any table, in characters.
 pub const KEY_CHARS_MAX: usize = 60;
@@ -38,40 +35,35 @@ pub const VALUE_CHARS_MAX: usize = 40;
 const ROWS_MAX: usize = 500;
 
 /// Prints the bare value, or all details as JSON.
-pub async fn get(client: &Client, output: Output, args: GetArgs) -> anyhow::Result<Exit> {
+pub async fn get(client: &Client, args: GetArgs) -> anyhow::Result<Report> {
     args.read.warn_if_read_from_is_ignored();
     let key = key_of(args.key, args.keys)?;
     let (read, info) = client.read_with_info(key.clone(), args.read.options()).await?;
-    match (output, &read.found) {
-        (Output::Json, found) => {
-            let mut object = Map::new();
-            insert_bytes(&mut object, "key", &key);
-            object.insert("found".to_owned(), found.is_some().into());
-            if let Some(found) = found {
-                insert_bytes(&mut object, "value", &found.value);
-                object.insert("version".to_owned(), json!(JsonPosition::from(found.version)));
-            }
-            object.extend(info.map(|info| ("info".to_owned(), info_json(info))));
-            object.insert("read_position".to_owned(), json!(JsonPosition::from(read.position)));
-            object.insert("token".to_owned(), json!(read.token.map(|token| token.to_string())));
-            print_json(&object)?;
-        }
-        (Output::Table, Some(found)) if args.info => print(&info_text(&key, found, info))?,
-        (Output::Table, Some(found)) => {
-            print_bytes(&found.value)?;
-            if stdout().is_terminal() && !found.value.ends_with(b"\n") {
-                print("\n")?;
-            }
-        }
-        (Output::Table, None) => {
-            print_note(format!(
-                "error: key \"{}\" does not exist (position {})",
-                escape(&key, KEY_CHARS_MAX),
-                read.position
-            ));
-        }
+
+    let mut json = Map::new();
+    insert_bytes(&mut json, "key", &key);
+    json.insert("found".to_owned(), read.found.is_some().into());
+    if let Some(found) = &read.found {
+        insert_bytes(&mut json, "value", &found.value);
+        json.insert("version".to_owned(), json!(JsonPosition::from(found.version)));
     }
-    Ok(if read.found.is_some() { Exit::Done } else { Exit::Negative })
+    json.extend(info.map(|info| ("info".to_owned(), info_json(info))));
+    json.insert("read_position".to_owned(), json!(JsonPosition::from(read.position)));
+    json.insert("token".to_owned(), json!(read.token.map(|token| token.to_string())));
+
+    let report = Report::empty().json(json);
+    Ok(match &read.found {
+        Some(found) if args.info => report.text(info_text(&key, found, info)),
+        Some(found) => {
+            let needs_line_end = stdout().is_terminal() && !found.value.ends_with(b"\n");
+            report.bytes(&found.value).text(if needs_line_end { "\n" } else { "" })
+        }
+        None => {
+            let key = escape(&key, KEY_CHARS_MAX);
+            let error = format!("error: key \"{key}\" does not exist (position {})", read.position);
+            report.text_notes([error]).exit(Exit::Negative)
+        }
+    })
 }
 
 pub fn key_of(text: String, keys: KeyArgs) -> Result<Bytes, UsageError> {
@@ -91,7 +83,7 @@ pub fn key_of(text: String, keys: KeyArgs) -> Result<Bytes, UsageError> {
     Ok(pairs.map(|pair| pair[0] << 4 | pair[1]).collect())
 }
 
-pub async fn put(client: &Client, output: Output, mut args: PutArgs) -> anyhow::Result<Exit> {
+pub async fn put(client: &Client, mut args: PutArgs) -> anyhow::Result<Report> {
     let value = match (args.value.take(), &args.file) {
         (Some(text), None) => Bytes::from(text),
         (None | Some(_), Some(path)) => read_value(path)?,
@@ -100,24 +92,18 @@ pub async fn put(client: &Client, output: Output, mut args: PutArgs) -> anyhow::
     let key = key_of(args.key.clone(), args.keys)?;
     let step = || Step::put(key.clone(), value.clone());
     if let Some(step) = args.ttl.map(|ttl| step().ttl(ttl.0)).or(args.lease.map(|lease| step().lease(lease))) {
-        return put_with_expiry(client, output, key, step, &args).await;
+        return put_with_expiry(client, key, step, &args).await;
     }
     let mut commit = Commit::new().put(key.clone(), value);
     if args.if_absent {
         commit = commit.if_absent(key.clone());
     }
     let outcome = client.commit(apply_args(commit, key, &args.commit)).await;
-    print_commit(output, reported(output, outcome)?, "committed", None)
+    Ok(commit_report(outcome, "committed", None))
 }
 
 /// Only a transaction can set an expiry. A compare that does not hold is reported like the precondition of a commit.
-async fn put_with_expiry(
-    client: &Client,
-    output: Output,
-    key: Bytes,
-    step: PutStep,
-    args: &PutArgs,
-) -> anyhow::Result<Exit> {
+async fn put_with_expiry(client: &Client, key: Bytes, step: PutStep, args: &PutArgs) -> anyhow::Result<Report> {
     let (compare, required) = match args.commit.if_version {
         Some(version) => (Some(Compare::version(key.clone(), Relation::Equal, version)), format!("version {version}")),
         None => (args.if_absent.then(|| Compare::absent(key.clone())), "no value".to_owned()),
@@ -141,23 +127,21 @@ async fn put_with_expiry(
             message,
         })
     });
-    let outcome = reported(output, outcome)?;
-    match output {
-        Output::Table => print(&format!("committed at {}{}\n", outcome.position, already_text(outcome.already_done)))?,
-        Output::Json => print_json(&txn::outcome_json(&outcome))?,
-    }
-    Ok(Exit::Done)
+    Ok(write_report(outcome, |outcome| {
+        let text = format!("committed at {}{}\n", outcome.position, already_text(outcome.already_done));
+        Report::new(text, txn::outcome_json(&outcome))
+    }))
 }
 
 /// Deletes a key, and reports whether it existed. The commit requires that the key exists, so the report is correct
 /// even with concurrent writes. Deleting a key that does not exist counts as success.
-pub async fn delete(client: &Client, output: Output, args: DeleteArgs) -> anyhow::Result<Exit> {
+pub async fn delete(client: &Client, args: DeleteArgs) -> anyhow::Result<Report> {
     let key = key_of(args.key, args.keys)?;
     if args.dry_run {
-        return count_deletion(client, output, key).await;
+        return count_deletion(client, key).await;
     }
     if args.prefix {
-        return delete_prefix(client, output, key, args.yes).await;
+        return delete_prefix(client, key, args.yes).await;
     }
     let mut commit = apply_args(Commit::new().delete(key.clone()), key.clone(), &args.commit);
     let is_conditional = args.commit.if_version.is_some();
@@ -166,24 +150,20 @@ pub async fn delete(client: &Client, output: Output, args: DeleteArgs) -> anyhow
     }
     let outcome = client.commit(commit).await;
     if is_conditional || outcome.as_ref().err().and_then(ClientError::reason) != Some(Reason::PreconditionFailed) {
-        return print_commit(output, reported(output, outcome)?, "deleted, committed", Some(true));
+        return Ok(commit_report(outcome, "deleted, committed", Some(true)));
     }
-    match output {
-        Output::Table => {
-            print(&format!("nothing to delete: key \"{}\" does not exist\n", escape(&key, KEY_CHARS_MAX)))?
-        }
-        Output::Json => print_json(&json!({ "existed": false }))?,
-    }
-    Ok(Exit::Done)
+
+    let text = format!("nothing to delete: key \"{}\" does not exist\n", escape(&key, KEY_CHARS_MAX));
+    Ok(Report::new(text, json!({ "existed": false })))
 }
 
-async fn count_deletion(client: &Client, output: Output, prefix: Bytes) -> anyhow::Result<Exit> {
+async fn count_deletion(client: &Client, prefix: Bytes) -> anyhow::Result<Report> {
     let count = client.count(Keys::prefix(prefix), ReadOptions::linearizable()).await?.count;
     let text = format!("would delete {}; nothing was changed\n", counted(count, "key"));
-    report(output, &text, &json!({ "dry_run": true, "would_delete": count }))
+    Ok(Report::new(text, json!({ "dry_run": true, "would_delete": count })))
 }
 
-async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delete_all: bool) -> anyhow::Result<Exit> {
+async fn delete_prefix(client: &Client, prefix: Bytes, may_delete_all: bool) -> anyhow::Result<Report> {
     if prefix.is_empty() && !may_delete_all {
         return Err(UsageError("an empty prefix deletes all keys; if you mean that, add --yes".to_owned()).into());
     }
@@ -210,26 +190,18 @@ async fn delete_prefix(client: &Client, output: Output, prefix: Bytes, may_delet
 
     let first = first.unwrap_or(deleted.position);
     let undo_command = (deleted.count > 0).then(|| advice.series_command(first, &prefix));
-    match output {
-        Output::Table => {
-            print(&format!(
-                "deleted {}, committed {}\n",
-                counted(deleted.count, "key"),
-                span_text(first, deleted.position)
-            ))?;
-            if let Some(command) = undo_command {
-                print(&advice.text(&command))?;
-            }
-        }
-        Output::Json => print_json(&json!({
-            "deleted": deleted.count,
-            "undo_command": undo_command,
-            "first_position": JsonPosition::from(first),
-            "position": JsonPosition::from(deleted.position),
-            "token": deleted.token.map(|token| token.to_string()),
-        }))?,
-    }
-    Ok(Exit::Done)
+    let mut text =
+        format!("deleted {}, committed {}\n", counted(deleted.count, "key"), span_text(first, deleted.position));
+    text.extend(undo_command.as_ref().map(|command| advice.text(command)));
+
+    let json = json!({
+        "deleted": deleted.count,
+        "undo_command": undo_command,
+        "first_position": JsonPosition::from(first),
+        "position": JsonPosition::from(deleted.position),
+        "token": deleted.token.map(|token| token.to_string()),
+    });
+    Ok(Report::new(text, json))
 }
 
 fn apply_args(commit: Commit, key: Bytes, args: &CommitArgs) -> Commit {
@@ -269,11 +241,11 @@ pub fn range_of(args: RangeArgs) -> Result<Scan, UsageError> {
 }
 
 /// Lists keys as a table, or as one JSON object per line.
-pub async fn scan(client: &Client, output: Output, has_timeout: bool, mut args: ScanArgs) -> anyhow::Result<Exit> {
+pub async fn scan(client: &Client, printer: Printer, has_timeout: bool, mut args: ScanArgs) -> anyhow::Result<Report> {
     args.read.warn_if_read_from_is_ignored();
     args.range.prefix = args.range.prefix.or(args.bare_prefix.take());
     if args.count {
-        return count(client, output, has_timeout, args).await;
+        return count(client, has_timeout, args).await;
     }
     let range = range_of(args.range)?.limit(args.limit).read(args.read.options());
     let range = if args.reverse { range.reverse() } else { range };
@@ -282,82 +254,66 @@ pub async fn scan(client: &Client, output: Output, has_timeout: bool, mut args: 
     let key_chars_max = if stdout().is_terminal() { KEY_CHARS_MAX } else { usize::MAX };
     let mut rows: Vec<Entry> = Vec::new();
     let mut first = true;
+    let mut batch = printer.batch();
     loop {
         let entry = scan.next().await;
         let ended = !matches!(entry, Some(Ok(_)));
         if ended || rows.len() == ROWS_MAX {
-            print(&match args.keys_only {
-                true => keys_lines(output, &rows)?,
-                false => rows_text(output, &rows, first, key_chars_max)?,
-            })?;
+            let text = || if args.keys_only { keys_text(&rows) } else { rows_text(&rows, first, key_chars_max) };
+            batch.add_all(text, rows.iter().map(|entry| entry_json(entry, !args.keys_only)));
+            batch.print()?;
             first = false;
             rows.clear();
         }
         match entry {
             Some(entry) => rows.push(entry?),
-            None => return Ok(Exit::Done),
+            None => return Ok(Report::empty()),
         }
     }
 }
 
-async fn count(client: &Client, output: Output, has_timeout: bool, args: ScanArgs) -> anyhow::Result<Exit> {
+async fn count(client: &Client, has_timeout: bool, args: ScanArgs) -> anyhow::Result<Report> {
     let range = range_of(args.range)?;
     let counted = match has_timeout {
         true => client.count(Keys::range(range.start().clone(), range.end().clone()), args.read.options()).await?,
         false => client.count_or_scan(range.read(args.read.options())).await?,
     };
 
-    match output {
-        Output::Table => print(&format!("{}\n", counted.count))?,
-        Output::Json => print_json(&json!({
-            "count": counted.count,
-            "read_position": JsonPosition::from(counted.position),
-            "token": counted.token.map(|token| token.to_string()),
-        }))?,
-    }
-    Ok(Exit::Done)
+    let json = json!({
+        "count": counted.count,
+        "read_position": JsonPosition::from(counted.position),
+        "token": counted.token.map(|token| token.to_string()),
+    });
+    Ok(Report::new(format!("{}\n", counted.count), json))
 }
 
 /// One whole key on each line, without a header.
-fn keys_lines(output: Output, rows: &[Entry]) -> anyhow::Result<String> {
-    let line = |entry: &Entry| match output {
-        Output::Table => Ok(format!("{}\n", escape(&entry.key, usize::MAX))),
-        Output::Json => {
-            let mut object = Map::new();
-            insert_bytes(&mut object, "key", &entry.key);
-            object.insert("version".to_owned(), json!(JsonPosition::from(entry.version)));
-            json_line(&object)
-        }
-    };
-    rows.iter().map(line).collect()
+fn keys_text(rows: &[Entry]) -> String {
+    rows.iter().map(|entry| escape(&entry.key, usize::MAX) + "\n").collect()
 }
 
-fn rows_text(output: Output, rows: &[Entry], first: bool, key_chars_max: usize) -> anyhow::Result<String> {
-    match output {
-        Output::Table if rows.is_empty() => Ok(String::new()),
-        Output::Table => {
-            let text = Table::of(rows)
-                .text("KEY", |entry| escape(&entry.key, key_chars_max))
-                .text("VERSION", |entry| entry.version)
-                .number("BYTES", |entry| entry.value.len())
-                .text("VALUE", |entry| value_text(&entry.value, VALUE_CHARS_MAX))
-                .render();
-            let body = text.split_once('\n').map_or("", |(_, body)| body);
-            Ok(if first { text } else { body.to_owned() })
-        }
-        Output::Json => {
-            let mut text = String::new();
-            for entry in rows {
-                let mut object = Map::new();
-                insert_bytes(&mut object, "key", &entry.key);
-                insert_bytes(&mut object, "value", &entry.value);
-                object.insert("version".to_owned(), json!(JsonPosition::from(entry.version)));
-                text.push_str(&serde_json::to_string(&Value::Object(object))?);
-                text.push('\n');
-            }
-            Ok(text)
-        }
+fn rows_text(rows: &[Entry], has_header: bool, key_chars_max: usize) -> String {
+    if rows.is_empty() {
+        return String::new();
     }
+
+    let text = Table::of(rows)
+        .text("KEY", |entry| escape(&entry.key, key_chars_max))
+        .text("VERSION", |entry| entry.version)
+        .number("BYTES", |entry| entry.value.len())
+        .text("VALUE", |entry| value_text(&entry.value, VALUE_CHARS_MAX))
+        .render();
+    if has_header { text } else { text.split_once('\n').map_or("", |(_, body)| body).to_owned() }
+}
+
+fn entry_json(entry: &Entry, has_value: bool) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", &entry.key);
+    if has_value {
+        insert_bytes(&mut object, "value", &entry.value);
+    }
+    object.insert("version".to_owned(), json!(JsonPosition::from(entry.version)));
+    object.into()
 }
 
 #[cfg(test)]
@@ -374,16 +330,16 @@ mod tests {
     #[test]
     fn a_scan_is_printed_as_a_table_with_escaped_bytes() {
         let rows = [entry(b"a", b"one\ntwo"), entry(b"b\xff", &[b'x'; 50])];
-        let text = rows_text(Output::Table, &rows, true, KEY_CHARS_MAX).expect("a table");
+        let text = rows_text(&rows, true, KEY_CHARS_MAX);
         assert_eq!(
             text,
             "KEY    VERSION       BYTES  VALUE\n\
              a      0/010000A0@2      7  one\\ntwo\n\
              b\\xff  0/010000A0@2     50  xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx…\n"
         );
-        let more = rows_text(Output::Table, &rows, false, KEY_CHARS_MAX).expect("a table");
+        let more = rows_text(&rows, false, KEY_CHARS_MAX);
         assert!(!more.contains("VERSION"), "{more}");
-        assert_eq!(rows_text(Output::Table, &[], true, KEY_CHARS_MAX).expect("nothing"), "");
+        assert_eq!(rows_text(&[], true, KEY_CHARS_MAX), "");
     }
 
     #[test]
@@ -394,14 +350,5 @@ mod tests {
         for text in ["6", "6bf", "xy", "6b ff", "0x6b", "ä1"] {
             assert!(key(text, true).expect_err(text).to_string().contains("two digits per byte"), "{text}");
         }
-    }
-
-    #[test]
-    fn a_scan_in_json_has_one_object_per_line() {
-        let rows = [entry(b"a", b"1"), entry(b"\xff", b"")];
-        let text = rows_text(Output::Json, &rows, true, KEY_CHARS_MAX).expect("json");
-        let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("an object")).collect();
-        assert_eq!(lines[0], json!({"key": "a", "value": "1", "version": {"timeline": 2, "lsn": 0x0100_00A0}}));
-        assert_eq!(lines[1]["key_base64"], "/w==");
     }
 }

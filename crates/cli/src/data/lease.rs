@@ -9,10 +9,9 @@ use understudy_api::convert::escape;
 use understudy_client::{Client, ClientError, LeaseId, LeaseInfo};
 use understudy_types::millis;
 
-use crate::args::{Output, Ttl, parse_lease, parse_lease_ttl};
+use crate::args::{Ttl, parse_lease, parse_lease_ttl};
 use crate::data::kv::outcome::span_text;
-use crate::exit::Exit;
-use crate::output::{JsonPosition, Table, duration_text, fields, insert_bytes, or_dash, print_note, report};
+use crate::output::{JsonPosition, Printer, Report, Table, duration_text, fields, insert_bytes, or_dash, print_note};
 
 #[derive(Debug, Subcommand)]
 pub enum LeaseCommand {
@@ -52,65 +51,69 @@ const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// The least time between two keep-alives, if the first one has failed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> anyhow::Result<Exit> {
-    let show = |text: String, json: Value| report(output, &text, &json);
+pub async fn run(client: &Client, printer: Printer, command: LeaseCommand) -> anyhow::Result<Report> {
     match command {
         LeaseCommand::Grant { ttl } => {
             let id = client.grant_lease(ttl.0).await?;
-            show(format!("{id}\n"), json!({ "lease": id.to_string(), "ttl_ms": millis(ttl.0) }))?;
+            Ok(Report::new(format!("{id}\n"), json!({ "lease": id.to_string(), "ttl_ms": millis(ttl.0) })))
         }
-        LeaseCommand::KeepAlive { lease, once } => {
-            let (id, sent) = (lease.id, Instant::now());
-            let ttl = client.keep_alive(id).await?;
-            let text = match once {
-                true => format!("lease {id} lasts another {}\n", duration_text(ttl)),
-                false => format!("keeping lease {id} alive; it ends {} after this command\n", duration_text(ttl)),
-            };
-            show(text, json!({ "lease": id.to_string(), "ttl_ms": millis(ttl) }))?;
-            if !once {
-                return Err(keep_alive(client, id, sent, ttl).await.into());
-            }
-        }
-        LeaseCommand::Revoke(lease) => {
-            let (first, revoked) = client.revoke_lease_with_start(lease.id).await.map_err(crate::exit::repeatable)?;
-            let token = revoked.token.map(|token| token.to_string());
-            let json = json!({
-                "first_position": first.map(JsonPosition::from),
-                "position": JsonPosition::from(revoked.position),
-                "token": token,
-            });
-            show(format!("revoked {}\n", span_text(first.unwrap_or(revoked.position), revoked.position)), json)?;
-            if first.is_some_and(|first| first != revoked.position) {
-                print_note(
-                    "note: no undo brings back a lease or its keys; a restore to before the first position has them",
-                );
-            }
-        }
-        LeaseCommand::Show(lease) => {
-            let (lease, keys) = client.show_lease(lease.id).await?;
-            let mut lines = vec![
-                ("lease", lease.id.to_string()),
-                ("ttl", duration_text(lease.ttl)),
-                ("remaining", duration_text(lease.remaining)),
-                ("user", or_dash(&lease.user)),
-                ("keys", keys.len().to_string()),
-            ];
-            lines.extend(keys.iter().map(|key| ("", escape(key, usize::MAX))));
-            let key_json = |key| {
-                let mut object = Map::new();
-                insert_bytes(&mut object, "key", key);
-                Value::Object(object)
-            };
-            let mut json = lease_json(&lease);
-            json["keys"] = keys.iter().map(key_json).collect();
-            show(fields(11, lines), json)?;
-        }
+        LeaseCommand::KeepAlive { lease, once } => renew(client, printer, lease.id, once).await,
+        LeaseCommand::Revoke(lease) => revoke(client, lease.id).await,
+        LeaseCommand::Show(lease) => show(client, lease.id).await,
         LeaseCommand::List => {
             let leases = client.leases().await?;
-            show(table(&leases), leases.iter().map(lease_json).collect())?;
+            Ok(Report::new(table(&leases), leases.iter().map(lease_json).collect::<Value>()))
         }
     }
-    Ok(Exit::Done)
+}
+
+async fn renew(client: &Client, printer: Printer, id: LeaseId, once: bool) -> anyhow::Result<Report> {
+    let sent = Instant::now();
+    let ttl = client.keep_alive(id).await?;
+    let json = json!({ "lease": id.to_string(), "ttl_ms": millis(ttl) });
+    if once {
+        return Ok(Report::new(format!("lease {id} lasts another {}\n", duration_text(ttl)), json));
+    }
+
+    let text = format!("keeping lease {id} alive; it ends {} after this command\n", duration_text(ttl));
+    printer.print(Report::new(text, json))?;
+    Err(keep_alive(client, id, sent, ttl).await.into())
+}
+
+async fn revoke(client: &Client, id: LeaseId) -> anyhow::Result<Report> {
+    let (first, revoked) = client.revoke_lease_with_start(id).await.map_err(crate::exit::repeatable)?;
+
+    let text = format!("revoked {}\n", span_text(first.unwrap_or(revoked.position), revoked.position));
+    let json = json!({
+        "first_position": first.map(JsonPosition::from),
+        "position": JsonPosition::from(revoked.position),
+        "token": revoked.token.map(|token| token.to_string()),
+    });
+    let has_several_commits = first.is_some_and(|first| first != revoked.position);
+    let note = "note: no undo brings back a lease or its keys; a restore to before the first position has them";
+    Ok(Report::new(text, json).notes(has_several_commits.then_some(note)))
+}
+
+async fn show(client: &Client, id: LeaseId) -> anyhow::Result<Report> {
+    let (lease, keys) = client.show_lease(id).await?;
+
+    let mut lines = vec![
+        ("lease", lease.id.to_string()),
+        ("ttl", duration_text(lease.ttl)),
+        ("remaining", duration_text(lease.remaining)),
+        ("user", or_dash(&lease.user)),
+        ("keys", keys.len().to_string()),
+    ];
+    lines.extend(keys.iter().map(|key| ("", escape(key, usize::MAX))));
+
+    let key_json = |key| {
+        let mut object = Map::new();
+        insert_bytes(&mut object, "key", key);
+        Value::Object(object)
+    };
+    let mut json = lease_json(&lease);
+    json["keys"] = keys.iter().map(key_json).collect();
+    Ok(Report::new(fields(11, lines), json))
 }
 
 /// Renews the lease until the cluster refuses that. An outage is no reason to stop: the lease may well survive it.

@@ -44,17 +44,15 @@ use tokio::sync::mpsc;
 use understudy_client::Client;
 
 use self::args::LoadArgs;
-use crate::args::Output;
 use crate::data::load::acks::Acks;
 use crate::data::load::progress::Progress;
 use crate::data::load::pump::Pump;
 use crate::data::load::source::{Source, batches};
 use crate::data::undo::advice::{SEPARATE_ATTEMPTS, UndoAdvice};
-use crate::exit::Exit;
-use crate::output::{print, print_json, print_note};
+use crate::output::Report;
 
 /// Loads the files and prints the summary. Fails if any record was not acknowledged. `timeout` is the deadline of `client`.
-pub async fn run(client: Client, output: Output, args: LoadArgs, timeout: Duration) -> anyhow::Result<Exit> {
+pub async fn run(client: Client, args: LoadArgs, timeout: Duration) -> anyhow::Result<Report> {
     let source = Source::new(&args)?;
     let acks = args.acks.as_deref().map(Acks::create).transpose()?;
     let bytes_read = Arc::new(AtomicU64::new(0));
@@ -66,22 +64,16 @@ pub async fn run(client: Client, output: Output, args: LoadArgs, timeout: Durati
     if account.commits > 0 {
         account.advice = advice.await;
     }
-    match output {
-        Output::Table => print(&account.table())?,
-        Output::Json => print_json(&account.json(problem.as_ref()))?,
-    }
-    if account.unknown > 0 {
-        print_note(
-            "warning: a commit with an unknown outcome may be the first; before an undo, check with `understudy changes`",
-        );
-    }
-    if problem.is_some() && account.commits > 0 {
-        print_note(SEPARATE_ATTEMPTS);
-    }
-    match problem {
-        Some(problem) => Err(problem.into()),
-        None => Ok(Exit::Done),
-    }
+
+    let unknown_first =
+        "warning: a commit with an unknown outcome may be the first; before an undo, check with `understudy changes`";
+    let report = Report::new(account.table(), account.json(problem.as_ref()))
+        .notes((account.unknown > 0).then_some(unknown_first))
+        .notes((problem.is_some() && account.commits > 0).then_some(SEPARATE_ATTEMPTS));
+    Ok(match problem {
+        Some(problem) => report.fail(problem),
+        None => report,
+    })
 }
 
 /// Receives one message per SIGINT or SIGTERM.

@@ -5,10 +5,9 @@ use serde_json::{Value, json};
 use understudy_client::{Client, Finish, Prepared};
 use understudy_types::{GlobalId, millis};
 
-use crate::args::{Output, WriteArgs};
-use crate::data::kv::outcome::{print_commit, reported};
-use crate::exit::Exit;
-use crate::output::{JsonPosition, Table, duration_text, or_dash, print, print_json, time_text};
+use crate::args::WriteArgs;
+use crate::data::kv::outcome::commit_report;
+use crate::output::{JsonPosition, Report, Table, duration_text, or_dash, time_text};
 
 #[derive(Debug, Subcommand)]
 pub enum PreparedCommand {
@@ -28,24 +27,20 @@ pub struct FinishArgs {
     pub write: WriteArgs,
 }
 
-pub async fn run(client: &Client, output: Output, command: PreparedCommand) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, command: PreparedCommand) -> anyhow::Result<Report> {
     let (finish, args, done) = match command {
-        PreparedCommand::List => return list(client, output).await,
+        PreparedCommand::List => return list(client).await,
         PreparedCommand::Commit(args) => (Finish::commit(&args.global_id), args.write, "committed"),
         PreparedCommand::Rollback(args) => (Finish::rollback(&args.global_id), args.write, "rolled back"),
     };
     let finish = args.durability.into_iter().fold(finish, Finish::level);
     let finish = args.request_id.into_iter().fold(finish, Finish::request_id);
-    print_commit(output, reported(output, client.finish_prepared(finish).await)?, done, None)
+    Ok(commit_report(client.finish_prepared(finish).await, done, None))
 }
 
-async fn list(client: &Client, output: Output) -> anyhow::Result<Exit> {
+async fn list(client: &Client) -> anyhow::Result<Report> {
     let all = client.prepared().await?;
-    match output {
-        Output::Table => print(&table(&all))?,
-        Output::Json => print_json(&all.iter().map(prepared_json).collect::<Value>())?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(table(&all), all.iter().map(prepared_json).collect::<Value>()))
 }
 
 fn table(transactions: &[Prepared]) -> String {

@@ -13,12 +13,12 @@ use understudy_types::limits::COMMIT_BYTES_MAX;
 use self::args::{IncrArgs, TxnArgs};
 use self::parse::{Label, parse};
 use self::words::Words;
-use crate::args::{Output, WriteArgs};
+use crate::args::WriteArgs;
 use crate::data::kv::key_of;
-use crate::data::kv::outcome::{already_text, reported};
+use crate::data::kv::outcome::{already_text, write_report};
 use crate::exit::Exit;
 use crate::input::read_text_up_to;
-use crate::output::{JsonPosition, print, print_json, print_note};
+use crate::output::{JsonPosition, Report, print_note};
 
 /// The largest transaction fits, also in base64.
 const FILE_BYTES_MAX: u64 = 2 * COMMIT_BYTES_MAX as u64;
@@ -26,10 +26,9 @@ const FILE_BYTES_MAX: u64 = 2 * COMMIT_BYTES_MAX as u64;
 /// Runs a transaction, or prepares it under `global_id`. The words are checked before a connection is made.
 pub async fn run(
     connect: impl AsyncFnOnce() -> anyhow::Result<Client>,
-    output: Output,
     args: TxnArgs,
     global_id: Option<GlobalId>,
-) -> anyhow::Result<Exit> {
+) -> anyhow::Result<Report> {
     let words = match &args.file {
         Some(path) => Words::from_json(&read_text_up_to(path, FILE_BYTES_MAX)?, args.keys)?,
         None => Words::new(args.words, args.keys),
@@ -40,58 +39,54 @@ pub async fn run(
         Some(global_id) => client.prepare(global_id, txn).await,
         None => client.txn(txn).await,
     };
-    let outcome = reported(output, outcome)?;
-    let done = match (&global_id, outcome.succeeded) {
-        (Some(global_id), true) => format!("prepared \"{global_id}\""),
-        (Some(_), false) => "not prepared: a compare did not hold".to_owned(),
-        (None, true) => if can_write { "committed" } else { "read" }.to_owned(),
-        (None, false) if label.otherwise.is_empty() => "nothing done: a compare did not hold".to_owned(),
-        (None, false) => "a compare did not hold; the steps after else ran".to_owned(),
-    };
-    print_results(output, &label, &outcome, &done)?;
-    Ok(if outcome.succeeded { Exit::Done } else { Exit::Negative })
+
+    Ok(write_report(outcome, |outcome| {
+        let done = match (&global_id, outcome.succeeded) {
+            (Some(global_id), true) => format!("prepared \"{global_id}\""),
+            (Some(_), false) => "not prepared: a compare did not hold".to_owned(),
+            (None, true) => if can_write { "committed" } else { "read" }.to_owned(),
+            (None, false) if label.otherwise.is_empty() => "nothing done: a compare did not hold".to_owned(),
+            (None, false) => "a compare did not hold; the steps after else ran".to_owned(),
+        };
+        results_report(&label, &outcome, &done)
+    }))
 }
 
-fn print_results(output: Output, label: &Label, outcome: &TxnOutcome, done: &str) -> anyhow::Result<()> {
+fn results_report(label: &Label, outcome: &TxnOutcome, done: &str) -> Report {
     if outcome.results_expired {
         print_note("warning: the results of the earlier attempt are older than history_retention, and are gone");
     }
-    match output {
-        Output::Table => {
-            let table = results::table(label, outcome.succeeded, &outcome.results);
-            Ok(print(&format!("{table}{done} at {}{}\n", outcome.position, already_text(outcome.already_done)))?)
-        }
-        Output::Json => {
-            let mut object = outcome_json(outcome);
-            object["succeeded"] = outcome.succeeded.into();
-            object["results"] = results::json(label, outcome.succeeded, &outcome.results);
-            object["results_expired"] = outcome.results_expired.into();
-            print_json(&object)
-        }
-    }
+
+    let table = results::table(label, outcome.succeeded, &outcome.results);
+    let text = format!("{table}{done} at {}{}\n", outcome.position, already_text(outcome.already_done));
+
+    let mut json = outcome_json(outcome);
+    json["succeeded"] = outcome.succeeded.into();
+    json["results"] = results::json(label, outcome.succeeded, &outcome.results);
+    json["results_expired"] = outcome.results_expired.into();
+    Report::new(text, json).exit(if outcome.succeeded { Exit::Done } else { Exit::Negative })
 }
 
 /// Prints the new value.
-pub async fn increment(client: &Client, output: Output, args: IncrArgs) -> anyhow::Result<Exit> {
+pub async fn increment(client: &Client, args: IncrArgs) -> anyhow::Result<Report> {
     let mut step = Step::increment(key_of(args.key, args.keys)?, args.by);
     if let Some(ttl) = args.ttl {
         step = step.ttl(ttl.0);
     }
-    let outcome = reported(output, client.txn(with_args(Txn::new().then(step), args.write)).await)?;
+    let outcome = client.txn(with_args(Txn::new().then(step), args.write)).await;
+    Ok(write_report(outcome, sum_report))
+}
+
+fn sum_report(outcome: TxnOutcome) -> Report {
     // A repeated increment must not look like a failure, or a script would make it again.
     let value = if let [StepResult::Increment(value)] = outcome.results[..] { Some(value) } else { None };
     if value.is_none() {
         print_note(format!("warning: an earlier attempt has added it at {}; that sum is gone", outcome.position));
     }
-    match output {
-        Output::Table => print(&value.map(|value| format!("{value}\n")).unwrap_or_default())?,
-        Output::Json => {
-            let mut object = outcome_json(&outcome);
-            object["value"] = value.into();
-            print_json(&object)?;
-        }
-    }
-    Ok(Exit::Done)
+
+    let mut json = outcome_json(&outcome);
+    json["value"] = value.into();
+    Report::new(value.map(|value| format!("{value}\n")).unwrap_or_default(), json)
 }
 
 pub fn with_args(txn: Txn, args: WriteArgs) -> Txn {

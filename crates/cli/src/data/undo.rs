@@ -1,9 +1,9 @@
 //! `understudy undo` and `understudy changes`.
 
+mod account;
 pub mod advice;
 pub mod args;
 pub mod changes;
-mod report;
 mod values;
 
 use std::time::Duration;
@@ -12,18 +12,17 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use understudy_api::v1;
 use understudy_client::{Client, ClientError, ReadOptions};
 
+use self::account::Account;
 use self::advice::UndoAdvice;
 use self::args::UndoArgs;
-use self::report::Report;
-use crate::args::{Moment, Output};
-use crate::exit::Exit;
-use crate::output::{one_line, print_note};
+use crate::args::Moment;
+use crate::output::{Printer, Report, one_line, print_note};
 
 /// Calls in a row that may break off without reaching a further key.
 const FRUITLESS_CALLS_MAX: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-pub async fn run(client: &Client, output: Output, args: UndoArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, printer: Printer, args: UndoArgs) -> anyhow::Result<Report> {
     let options = args.options();
     let mut selection = args.filter.selection(args.commit.map(Moment::Position).or(args.since))?;
     selection.series = args.series;
@@ -45,31 +44,31 @@ pub async fn run(client: &Client, output: Output, args: UndoArgs) -> anyhow::Res
         );
     }
 
-    let mut report = Report::new(output, advice, selection, options, args.apply, args.all_keys);
-    if let Err(error) = complete(client, &mut report).await {
-        return Err(match report.command().filter(|_| args.apply) {
+    let mut account = Account::new(printer, advice, selection, options, args.apply, args.all_keys);
+    if let Err(error) = complete(client, &mut account).await {
+        return Err(match account.command().filter(|_| args.apply) {
             Some(command) => error.context(format!("the undo has not finished; `{command}` continues it")),
             None => error,
         });
     }
-    if let (Some(commit), None) = (args.commit, report.command()) {
+    if let (Some(commit), None) = (args.commit, account.command()) {
         anyhow::bail!("no commit at {} has written a selected key; `understudy changes` lists the commits", commit.lsn);
     }
-    report.finish(args.fail_if_incomplete)
+    Ok(account.finish(args.fail_if_incomplete))
 }
 
 /// Repeats the call until one reaches the end.
-async fn complete(client: &Client, report: &mut Report) -> anyhow::Result<()> {
+async fn complete(client: &Client, account: &mut Account) -> anyhow::Result<()> {
     let mut fruitless = 0;
     loop {
-        let keys_before = report.keys();
-        let mut messages = client.undo_changes(report.request()).await?;
+        let keys_before = account.keys();
+        let mut messages = client.undo_changes(account.request()).await?;
         let bar = progress_bar();
         let error = loop {
             match messages.next().await {
                 Ok(Some(message)) => {
                     show_progress(&bar, message.progress.as_ref());
-                    bar.suspend(|| report.note(message))?;
+                    bar.suspend(|| account.note(message))?;
                 }
                 Ok(None) => return Ok(()),
                 Err(error) => break error,
@@ -77,7 +76,7 @@ async fn complete(client: &Client, report: &mut Report) -> anyhow::Result<()> {
         };
         drop((bar, messages));
 
-        fruitless = if report.keys() > keys_before { 0 } else { fruitless + 1 };
+        fruitless = if account.keys() > keys_before { 0 } else { fruitless + 1 };
         if !matches!(error, ClientError::Unavailable { .. }) || fruitless == FRUITLESS_CALLS_MAX {
             return Err(error.into());
         }

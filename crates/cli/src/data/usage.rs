@@ -10,9 +10,8 @@ use understudy_api::v1;
 use understudy_client::{Client, ClientError};
 
 use super::kv::key_of;
-use crate::args::{KeyArgs, Output};
-use crate::exit::Exit;
-use crate::output::{Table, bytes_text, counted, insert_bytes, one_line, or_dash, print_note, report, value_or_dash};
+use crate::args::KeyArgs;
+use crate::output::{Report, Table, bytes_text, counted, insert_bytes, one_line, or_dash, print_note, value_or_dash};
 
 const NAME_CHARS_MAX: usize = 70;
 /// JSON has more of both.
@@ -49,7 +48,7 @@ fn one_byte(text: &str) -> Result<u8, &'static str> {
     }
 }
 
-pub async fn run(client: &Client, output: Output, args: UsageArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, args: UsageArgs) -> anyhow::Result<Report> {
     let UsageArgs { prefix, prefix_flag, exact, depth, separator, limit, keys } = args;
     let prefix = key_of(prefix.or(prefix_flag).unwrap_or_default(), keys)?;
     let of_nodes = OptionFuture::from(prefix.is_empty().then(|| client.node_usage()));
@@ -75,7 +74,7 @@ pub async fn run(client: &Client, output: Output, args: UsageArgs) -> anyhow::Re
     };
 
     let sections: Vec<String> = keys.iter().map(keys_text).chain(nodes.as_deref().map(nodes_text)).collect();
-    report(output, &sections.join("\n"), &json!({ "keys": keys.as_ref().map(keys_json), "nodes": nodes }))
+    Ok(Report::new(sections.join("\n"), json!({ "keys": keys.as_ref().map(keys_json), "nodes": nodes })))
 }
 
 /// The totals for `status`: those of the primary, or else of any member.

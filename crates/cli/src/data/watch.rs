@@ -10,25 +10,24 @@ use understudy_api::convert::escape;
 use understudy_client::{Change, Client, ClientError, Keys, Position, Watch, WatchEvent};
 
 use self::args::WatchArgs;
-use crate::args::Output;
 use crate::cluster::history;
 use crate::data::kv::item::{info_json, item_json};
 use crate::data::kv::key_of;
-use crate::exit::Exit;
-use crate::output::{JsonPosition, insert_bytes, print, print_json, print_note, quoted_value, time_text};
+use crate::output::{JsonPosition, Printer, Report, insert_bytes, print_note, quoted_value, time_text};
 
-pub async fn run(client: &Client, output: Output, mut args: WatchArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, printer: Printer, mut args: WatchArgs) -> anyhow::Result<Report> {
     if let Some(name) = &args.slot {
-        return slot::run(client, output, name, args.limit).await;
+        return slot::run(client, printer, name, args.limit).await;
     }
     history::complete(client, &mut args.from).await?;
     let watch = Watch::new(Keys::prefix(key_of(args.one_prefix()?, args.keys)?)).progress();
     let watch = args.from.into_iter().fold(watch, Watch::after);
     let mut events = client.watch(if args.previous { watch.previous() } else { watch }).await?;
     let mut printed = events.position();
-    announce(output, printed)?;
+    printer.print(start_report(printed))?;
     let mut is_closed = tokio::task::spawn_blocking(wait_for_closed_output);
     let (mut commits, mut is_failing) = (0, false);
+    let mut batch = printer.batch();
     while args.limit.is_none_or(|limit| commits < limit) {
         let next = tokio::select! {
             next = events.next() => next,
@@ -48,23 +47,19 @@ pub async fn run(client: &Client, output: Output, mut args: WatchArgs) -> anyhow
             Some(Err(error)) => anyhow::bail!("the watch has ended after {}: {error}", events.position()),
             None => break,
         };
-        match output {
-            Output::Table => print(&lines(&event))?,
-            Output::Json if event.position == printed => {}
-            Output::Json => print_json(&event_json(event.position, Some(&event)))?,
-        }
+
+        let new = (event.position != printed).then_some(&event);
+        batch.add_all(|| lines(&event), new.iter().map(|event| event_json(event.position, Some(event))));
+        batch.print()?;
+
         (printed, is_failing) = (event.position, false);
         commits += u64::from(!event.changes.is_empty());
     }
-    Ok(Exit::Done)
+    Ok(Report::empty())
 }
 
-fn announce(output: Output, start: Position) -> anyhow::Result<()> {
-    match output {
-        Output::Table => print_note(format!("watching after {start}")),
-        Output::Json => print_json(&event_json(start, None))?,
-    }
-    Ok(())
+fn start_report(start: Position) -> Report {
+    Report::empty().json(event_json(start, None)).text_notes([format!("watching after {start}")])
 }
 
 /// Returns when the reader has closed the pipe. A write would notice that only with the next change.

@@ -9,7 +9,7 @@ use understudy_types::{Lsn, TimelineId, millis};
 
 use super::cluster::Cluster;
 use super::load::Loader;
-use super::report::Printer;
+use super::report::Narrator;
 use super::{POLL, WAIT_MAX};
 
 /// Records that must be acknowledged before the kill, so that the kill interrupts a running load.
@@ -37,24 +37,30 @@ pub struct Kill {
 }
 
 /// Kills the primary of a settled cluster. This is kill `number` of `of`.
-pub async fn round(cluster: &mut Cluster, loader: &mut Loader, number: u32, of: u32, printer: Printer) -> Result<Kill> {
+pub async fn round(
+    cluster: &mut Cluster,
+    loader: &mut Loader,
+    number: u32,
+    of: u32,
+    narrator: Narrator,
+) -> Result<Kill> {
     loader.wait_more(RECORDS_BEFORE).await?;
     // On a busy machine, the primary may have changed under the load, so it is determined right before the kill.
     let (primary, old) = cluster.wait_settled().await?;
     cluster.kill(&primary)?;
-    printer.killed(number, of, &primary, old, loader.ledger.values.len());
+    narrator.killed(number, of, &primary, old, loader.ledger.values.len());
 
     let first = "the first acknowledgement after the kill";
     let (timeline, gap) = loader.wait_for(first, |ledger| ledger.gap_after(old)).await?;
     let entry = history_entry(cluster, timeline).await?;
-    printer.promoted(&entry, gap, old);
+    narrator.promoted(&entry, gap, old);
 
     loader.wait_more(RECORDS_AFTER).await?;
     let restarted = Instant::now();
     cluster.start_node(&primary)?;
     let waited = cluster.wait_rejoined(&primary).await;
     let rejoin = restarted.elapsed();
-    printer.rejoined(&primary, &waited, rejoin);
+    narrator.rejoined(&primary, &waited, rejoin);
     Ok(Kill {
         primary,
         promoted: entry.node,

@@ -1,6 +1,5 @@
 //! The output of the demo: text while it runs, and optionally the result as one line of JSON.
 
-use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,10 +13,10 @@ use super::cluster::{Cluster, NAMES};
 use super::kill::Kill;
 use super::load::Ledger;
 use super::verify::Verified;
-use crate::output::{one_line, print_note};
+use crate::output::{Printer, Report, one_line};
 
 #[derive(Debug, Clone, Serialize)]
-pub struct Report {
+pub struct Summary {
     /// The number of records whose commit was acknowledged at level `on`.
     pub acknowledged: u64,
     /// The number of acknowledged records that are missing or different on at least one node.
@@ -37,9 +36,9 @@ pub struct Report {
     verified: Verified,
 }
 
-impl Report {
-    pub fn new(cluster: &Cluster, ledger: &Ledger, verified: Verified, kills: Vec<Kill>) -> Report {
-        Report {
+impl Summary {
+    pub fn new(cluster: &Cluster, ledger: &Ledger, verified: Verified, kills: Vec<Kill>) -> Summary {
+        Summary {
             acknowledged: ledger.values.len() as u64,
             lost: verified.lost,
             duplicated: verified.wal.duplicated.len() as u64,
@@ -60,22 +59,18 @@ impl Report {
 
 /// Prints the text output to standard output, or to standard error if standard output is reserved for JSON.
 #[derive(Debug, Clone, Copy)]
-pub struct Printer {
-    json: bool,
+pub struct Narrator {
+    printer: Printer,
 }
 
-impl Printer {
-    pub fn new(json: bool) -> Printer {
-        Printer { json }
+impl Narrator {
+    pub fn new(printer: Printer) -> Narrator {
+        Narrator { printer }
     }
 
     /// A closed pipe does not end the demo, which must still stop its servers.
     fn line(self, line: &str) {
-        if self.json {
-            print_note(line);
-        } else {
-            writeln!(std::io::stdout(), "{}", one_line(line)).ok();
-        }
+        self.printer.print_and_go_on(Report::empty().text(one_line(line) + "\n").json_notes([line])).ok();
     }
 
     fn item(self, name: &str, text: &str) {
@@ -144,26 +139,26 @@ impl Printer {
         ));
     }
 
-    pub fn result(self, report: &Report) {
-        let wal = &report.verified.wal;
-        self.item("acknowledged", &grouped(report.acknowledged));
-        self.item("lost", &format!("{} (missing or different on at least one node)", grouped(report.lost)));
+    pub fn result(self, summary: &Summary) {
+        let wal = &summary.verified.wal;
+        self.item("acknowledged", &grouped(summary.acknowledged));
+        self.item("lost", &format!("{} (missing or different on at least one node)", grouped(summary.lost)));
         let commits = grouped(wal.commits);
         self.item(
             "duplicated",
             &format!(
                 "{} (applied twice, according to {commits} commit records in the WAL)",
-                grouped(report.duplicated)
+                grouped(summary.duplicated)
             ),
         );
         let verdict = if wal.identical() { "byte-identical on all nodes" } else { "NOT IDENTICAL" };
         self.item("WAL segments", &format!("{verdict}, {} compared", wal.segments));
-        for line in report.verified.examples.iter().chain(&wal.differences).take(20) {
+        for line in summary.verified.examples.iter().chain(&wal.differences).take(20) {
             self.item("", line);
         }
-        if report.kills.len() > 1 {
-            let gaps: Vec<u64> = report.kills.iter().map(|kill| kill.write_gap_ms).collect();
-            self.item("write gaps", &summary(gaps));
+        if summary.kills.len() > 1 {
+            let gaps: Vec<u64> = summary.kills.iter().map(|kill| kill.write_gap_ms).collect();
+            self.item("write gaps", &gaps_text(gaps));
         }
     }
 
@@ -211,7 +206,7 @@ fn grouped(number: u64) -> String {
     text
 }
 
-fn summary(mut gaps: Vec<u64>) -> String {
+fn gaps_text(mut gaps: Vec<u64>) -> String {
     gaps.sort_unstable();
     let (Some(least), Some(most)) = (gaps.first(), gaps.last()) else { return String::new() };
     let middle = gaps.len() / 2;
@@ -236,8 +231,8 @@ mod tests {
 
     #[test]
     fn gaps_are_summarized() {
-        assert_eq!(summary(vec![300, 100, 200]), "100 to 300 ms, median 200 ms, 3 kills");
-        assert_eq!(summary(vec![300, 100]), "100 to 300 ms, median 200 ms, 2 kills");
+        assert_eq!(gaps_text(vec![300, 100, 200]), "100 to 300 ms, median 200 ms, 3 kills");
+        assert_eq!(gaps_text(vec![300, 100]), "100 to 300 ms, median 200 ms, 2 kills");
     }
 
     #[test]
@@ -252,7 +247,7 @@ mod tests {
             rejoined: true,
             rejoin_ms: 900,
         };
-        let report = Report {
+        let summary = Summary {
             acknowledged: 5,
             lost: 0,
             duplicated: 0,
@@ -263,15 +258,15 @@ mod tests {
             kills: vec![kill],
             verified: Verified::default(),
         };
-        assert!(report.is_good());
+        assert!(summary.is_good());
         let expected = concat!(
             r#"{"acknowledged":5,"lost":0,"duplicated":0,"identical_segments":true,"endpoints":["127.0.0.1:1"],"data_dir":"/data","#,
             r#""kills":[{"primary":"n1","promoted":"n2","timeline":2,"switch_lsn":"0/01000000","reason":"gone","#,
             r#""write_gap_ms":200,"rejoined":true,"rejoin_ms":900}]}"#
         );
-        assert_eq!(serde_json::to_string(&report).expect("plain data"), expected);
-        let mut bad = report.clone();
+        assert_eq!(serde_json::to_string(&summary).expect("plain data"), expected);
+        let mut bad = summary.clone();
         bad.kills[0].rejoined = false;
-        assert!(!bad.is_good() && !Report { lost: 1, ..report }.is_good());
+        assert!(!bad.is_good() && !Summary { lost: 1, ..summary }.is_good());
     }
 }

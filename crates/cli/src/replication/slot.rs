@@ -6,13 +6,10 @@ use understudy_api::{convert, v1};
 use understudy_client::{Client, Position, Reason};
 use understudy_types::ReplicationName;
 
-use crate::args::{KEY_FLAGS, KeySetArgs, Output, parse_position};
+use crate::args::{KEY_FLAGS, KeySetArgs, parse_position};
 use crate::cluster::history;
 use crate::data::kv::range::{ranges_cell, ranges_json, ranges_of, to_wire};
-use crate::exit::Exit;
-use crate::output::{
-    Table, bytes_text, duration_text, one_line, position_text, report, report_unchanged, value_or_dash,
-};
+use crate::output::{Report, Table, bytes_text, duration_text, one_line, position_text, value_or_dash};
 
 #[derive(Debug, Subcommand)]
 pub enum SlotCommand {
@@ -62,28 +59,27 @@ pub struct CreateSlotArgs {
     pub if_not_exists: bool,
 }
 
-pub async fn run(client: &Client, output: Output, command: SlotCommand) -> anyhow::Result<Exit> {
-    let (text, json) = match command {
-        SlotCommand::Create(args) => return create(client, output, args).await,
+pub async fn run(client: &Client, command: SlotCommand) -> anyhow::Result<Report> {
+    match command {
+        SlotCommand::Create(args) => create(client, args).await,
         SlotCommand::List => {
             let slots = client.list_slots().await?.slots;
-            (table(&slots), slots.iter().map(slot_json).collect())
+            Ok(Report::new(table(&slots), slots.iter().map(slot_json).collect::<Value>()))
         }
-        SlotCommand::Advance { name, position } => advance(client, &name, position).await?,
+        SlotCommand::Advance { name, position } => advance(client, &name, position).await,
         SlotCommand::Drop { name, if_exists } => {
             match client.drop_slot(v1::DropSlotRequest { name: name.to_string(), ..Default::default() }).await {
                 Err(error) if if_exists && error.reason() == Some(Reason::UnknownSlot) => {
-                    return report_unchanged(output, &format!("there is no slot {name}"));
+                    return Ok(Report::unchanged(&format!("there is no slot {name}")));
                 }
                 dropped => dropped?,
             };
-            (format!("dropped slot {name}\n"), json!({ "name": name.as_str() }))
+            Ok(Report::new(format!("dropped slot {name}\n"), json!({ "name": name.as_str() })))
         }
-    };
-    report(output, &text, &json)
+    }
 }
 
-async fn create(client: &Client, output: Output, args: CreateSlotArgs) -> anyhow::Result<Exit> {
+async fn create(client: &Client, args: CreateSlotArgs) -> anyhow::Result<Report> {
     let CreateSlotArgs { name, logical, temporary, .. } = args;
     let ranges = ranges_of(args.keys)?;
     let kind = if logical || !ranges.is_empty() { v1::SlotKind::Logical } else { v1::SlotKind::Physical };
@@ -92,7 +88,7 @@ async fn create(client: &Client, output: Output, args: CreateSlotArgs) -> anyhow
     let request = v1::CreateSlotRequest { name: name.to_string(), keys, temporary, ..request };
     let created = match client.create_slot(request).await {
         Err(error) if args.if_not_exists && error.reason() == Some(Reason::NameInUse) => {
-            return report_unchanged(output, &format!("slot {name} exists already"));
+            return Ok(Report::unchanged(&format!("slot {name} exists already")));
         }
         created => created?,
     };
@@ -105,17 +101,17 @@ async fn create(client: &Client, output: Output, args: CreateSlotArgs) -> anyhow
         "position": created.position,
         "system_id": created.system_id,
     });
-    report(output, &text, &json)
+    Ok(Report::new(text, json))
 }
 
-async fn advance(client: &Client, name: &ReplicationName, mut to: Option<Position>) -> anyhow::Result<(String, Value)> {
+async fn advance(client: &Client, name: &ReplicationName, mut to: Option<Position>) -> anyhow::Result<Report> {
     history::complete(client, &mut to).await?;
     let request = v1::AdvanceSlotRequest { name: name.to_string(), position: to.map(Into::into), ..Default::default() };
     let confirmed = client.advance_slot(request).await?.confirmed;
     let is_past = to.zip(confirmed).is_some_and(|(to, confirmed)| confirmed.lsn > to.lsn.get());
     let remark = if is_past { " already; a slot never moves back" } else { "" };
     let text = format!("slot {name} is at {}{remark}\n", position_text(confirmed));
-    Ok((text, json!({ "name": name.as_str(), "confirmed": confirmed })))
+    Ok(Report::new(text, json!({ "name": name.as_str(), "confirmed": confirmed })))
 }
 
 fn kind_text(kind: v1::SlotKind, is_temporary: bool) -> String {

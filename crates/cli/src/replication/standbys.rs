@@ -5,19 +5,13 @@ use std::time::Duration;
 use understudy_api::{convert, v1};
 use understudy_client::Client;
 
-use crate::args::Output;
-use crate::exit::Exit;
 use crate::output::{
-    Table, bytes_text, lsn_text, millis_text, one_line, or_dash, position_text, print, print_json, value_or_dash,
+    Report, Table, bytes_text, lsn_text, millis_text, one_line, or_dash, position_text, value_or_dash,
 };
 
-pub async fn run(client: &Client, output: Output, is_wide: bool) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, is_wide: bool) -> anyhow::Result<Report> {
     let replication = client.replication().await?;
-    match output {
-        Output::Table => print(&text(&replication, is_wide))?,
-        Output::Json => print_json(&replication)?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(text(&replication, is_wide), &replication))
 }
 
 /// Unless `is_wide`, both tables fit into a terminal.

@@ -17,35 +17,35 @@ use self::args::{SourceArgs, SubscriptionCommand};
 use crate::args::Global;
 use crate::connect::user_name;
 use crate::data::kv::range::{ranges_cell, ranges_json};
-use crate::exit::{Exit, UsageError};
+use crate::exit::UsageError;
 use crate::output::{
-    Table, bytes_text, duration_text, insert_bytes, one_line, position_text, print_note, report, report_unchanged,
-    value_or_dash,
+    Report, Table, bytes_text, duration_text, insert_bytes, one_line, position_text, print_note, value_or_dash,
 };
 
-pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand) -> anyhow::Result<Exit> {
-    let (text, json) = match command {
-        SubscriptionCommand::Create(args) => return create::run(client, global, *args).await,
-        SubscriptionCommand::Resync(args) => return resync::run(client, global, *args).await,
+pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand) -> anyhow::Result<Report> {
+    match command {
+        SubscriptionCommand::Create(args) => create::run(client, global, *args).await,
+        SubscriptionCommand::Resync(args) => resync::run(client, global, *args).await,
         SubscriptionCommand::List => {
             let all = client.list_subscriptions().await?.subscriptions;
             // The id takes a while if a node is frozen.
             let has_advice = all.iter().any(|it| it.stale_changes > 0);
             let cluster = if has_advice { client.system_id().await? } else { SystemId::default() };
-            (table(cluster, &all), all.iter().map(subscription_json).collect())
+            Ok(Report::new(table(cluster, &all), all.iter().map(subscription_json).collect::<Value>()))
         }
         SubscriptionCommand::Wait { position, name } => {
             let request = v1::WaitForSubscriptionRequest { name: or_empty(name), position: position.map(Into::into) };
-            wait(client, request, global.options().deadline).await?
+            wait(client, request, global.options().deadline).await
         }
-        SubscriptionCommand::Conflicts { name, limit } => conflicts::list(client, or_empty(name), limit.into()).await?,
+        SubscriptionCommand::Conflicts { name, limit } => conflicts::list(client, or_empty(name), limit.into()).await,
         SubscriptionCommand::Pause { name } => {
-            changed("paused", client.pause_subscription(v1::PauseSubscriptionRequest { name: name.to_string() }).await?)
+            let request = v1::PauseSubscriptionRequest { name: name.to_string() };
+            Ok(changed("paused", client.pause_subscription(request).await?))
         }
         SubscriptionCommand::Resume { name, source } => {
             let source = (!source.from.is_empty()).then(|| source_of(*source)).transpose()?;
             let request = v1::ResumeSubscriptionRequest { name: name.to_string(), source };
-            changed("resumed", client.resume_subscription(request).await?)
+            Ok(changed("resumed", client.resume_subscription(request).await?))
         }
         SubscriptionCommand::Drop { name, keep_slot, if_exists } => {
             // Afterwards, nothing tells which cluster has the slot.
@@ -58,7 +58,7 @@ pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand)
             let request = v1::DropSubscriptionRequest { name: name.to_string(), keep_slot, ..Default::default() };
             let dropped = match client.drop_subscription(request).await {
                 Err(error) if if_exists && error.reason() == Some(Reason::UnknownSubscription) => {
-                    return report_unchanged(global.output, &format!("there is no subscription {name}"));
+                    return Ok(Report::unchanged(&format!("there is no subscription {name}")));
                 }
                 dropped => dropped?,
             };
@@ -67,13 +67,12 @@ pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand)
                 let drop = command_for(source, format!("slot drop {slot}"));
                 print_note(format!("note: the source may still keep WAL; there, run `{drop}`"));
             }
-            (
+            Ok(Report::new(
                 format!("dropped subscription {name}; its keys stay\n"),
                 json!({ "name": name.as_str(), "kept_slot": slot }),
-            )
+            ))
         }
-    };
-    report(global.output, &text, &json)
+    }
 }
 
 /// An empty name means the only subscription.
@@ -81,21 +80,17 @@ fn or_empty(name: Option<ReplicationName>) -> String {
     name.map(|name| name.to_string()).unwrap_or_default()
 }
 
-async fn wait(
-    client: &Client,
-    request: v1::WaitForSubscriptionRequest,
-    timeout: Duration,
-) -> anyhow::Result<(String, Value)> {
+async fn wait(client: &Client, request: v1::WaitForSubscriptionRequest, timeout: Duration) -> anyhow::Result<Report> {
     let reached = client.wait_for_subscription(request, timeout).await?;
     let token = convert::token(&reached.token)?.map(|token| token.to_string());
     let text = format!("applied the source's commits up to {}\n", position_text(reached.applied));
-    Ok((text, json!({ "applied": reached.applied, "token": token })))
+    Ok(Report::new(text, json!({ "applied": reached.applied, "token": token })))
 }
 
-fn changed(done: &str, answer: v1::SubscriptionChanged) -> (String, Value) {
+fn changed(done: &str, answer: v1::SubscriptionChanged) -> Report {
     let it = answer.subscription.unwrap_or_default();
     let text = format!("{done} subscription {} at {} of the source\n", one_line(&it.name), position_text(it.applied));
-    (text, subscription_json(&it))
+    Report::new(text, subscription_json(&it))
 }
 
 fn source_of(args: SourceArgs) -> anyhow::Result<v1::SubscriptionSource> {

@@ -6,9 +6,9 @@ use understudy_api::{convert, v1};
 use understudy_client::Client;
 use understudy_types::RequestId;
 
-use crate::args::{Output, parse_request_id};
+use crate::args::parse_request_id;
 use crate::exit::Exit;
-use crate::output::{Table, bytes_text, lsn_text, millis_text, or_dash, print, print_json, value_or_dash};
+use crate::output::{Report, Table, bytes_text, lsn_text, millis_text, or_dash, value_or_dash};
 use crate::replication::standbys::{has_reported, state_text};
 
 #[derive(Debug, Args)]
@@ -38,31 +38,23 @@ pub enum SyncCommand {
 }
 
 /// Runs the subcommand; without one, shows the sync list.
-pub async fn run(client: &Client, output: Output, args: SyncArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, args: SyncArgs) -> anyhow::Result<Report> {
     match args.command {
-        None => list(client, output).await,
-        Some(SyncCommand::Waiting { limit }) => waiting(client, output, limit).await,
+        None => list(client).await,
+        Some(SyncCommand::Waiting { limit }) => waiting(client, limit).await,
         Some(SyncCommand::Cancel { request_id, .. }) => {
             let cancelled = client.cancel_waiting(request_id).await?;
-            match output {
-                Output::Table => {
-                    print(&format!("cancelled waits: {cancelled} (the outcome of these commits is unknown)\n"))?
-                }
-                Output::Json => print_json(&json!({ "cancelled": cancelled }))?,
-            }
+            let text = format!("cancelled waits: {cancelled} (the outcome of these commits is unknown)\n");
             // The given commit was not waiting.
-            Ok(if cancelled == 0 && request_id.is_some() { Exit::Negative } else { Exit::Done })
+            let exit = if cancelled == 0 && request_id.is_some() { Exit::Negative } else { Exit::Done };
+            Ok(Report::new(text, json!({ "cancelled": cancelled })).exit(exit))
         }
     }
 }
 
-async fn list(client: &Client, output: Output) -> anyhow::Result<Exit> {
+async fn list(client: &Client) -> anyhow::Result<Report> {
     let replication = client.replication().await?;
-    match output {
-        Output::Table => print(&list_text(&replication))?,
-        Output::Json => print_json(&replication)?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(list_text(&replication), &replication))
 }
 
 fn list_text(replication: &v1::ReplicationResponse) -> String {
@@ -103,13 +95,9 @@ fn list_text(replication: &v1::ReplicationResponse) -> String {
     out
 }
 
-async fn waiting(client: &Client, output: Output, limit: u32) -> anyhow::Result<Exit> {
+async fn waiting(client: &Client, limit: u32) -> anyhow::Result<Report> {
     let waiting = client.waiting(limit).await?;
-    match output {
-        Output::Table => print(&waiting_text(&waiting))?,
-        Output::Json => print_json(&waiting)?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(waiting_text(&waiting), &waiting))
 }
 
 fn waiting_text(waiting: &v1::WaitingResponse) -> String {

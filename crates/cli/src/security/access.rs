@@ -10,14 +10,13 @@ use understudy_client::{Client, StatusError};
 use understudy_types::{SystemId, command_for};
 
 use self::args::AccessCommand;
-use crate::args::{Global, Output};
+use crate::args::Global;
 use crate::connect::{self, Connection};
 use crate::exit::Exit;
 use crate::input::read_text;
-use crate::output::{fields, or_dash, print_note, report, yes_or_no};
+use crate::output::{Report, fields, or_dash, print_note, yes_or_no};
 
-pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Exit> {
-    let output = global.output;
+pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Report> {
     match command {
         AccessCommand::Show => {
             let client = connect::client(global).await?;
@@ -30,27 +29,31 @@ pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Exit
                 "roles": roles,
                 "host_rules": access.host_rules,
             });
-            let has_advice = output == Output::Table && !(access.enabled && access.strict_rights);
-            let cluster = if has_advice { client.system_id().await? } else { SystemId::default() };
-            report(output, &overview(cluster, &access), &json)
+            let cluster = if access.enabled && access.strict_rights {
+                None
+            } else {
+                // Only the advice names the cluster.
+                global.output.for_text(client.system_id()).await.transpose()?
+            };
+            Ok(Report::new(overview(cluster.unwrap_or_default(), &access), json))
         }
         AccessCommand::Enable => {
             let done = connect::client(global).await?.enable_access(true).await?;
-            changed(output, "access control is on: every request needs a user", &done)
+            Ok(changed("access control is on: every request needs a user", &done))
         }
         AccessCommand::Disable => {
             let done = connect::client(global).await?.enable_access(false).await?;
-            changed(output, "access control is off: everybody who can connect may do everything", &done)
+            Ok(changed("access control is off: everybody who can connect may do everything", &done))
         }
         AccessCommand::Strict { off } => {
             let done = connect::client(global).await?.set_strict_rights(!off).await?;
-            changed(output, if off { "strict rights are off" } else { "strict rights are on" }, &done)
+            Ok(changed(if off { "strict rights are off" } else { "strict rights are on" }, &done))
         }
         AccessCommand::Regain(args) => crate::security::regain::run(global, args).await,
         AccessCommand::SetHosts { file } => {
             let client = connect::client(global).await?;
             let done = client.set_host_rules(&read_text(&file)?).await?;
-            changed(output, "the host rules are replaced; see understudy access show", &done)
+            Ok(changed("the host rules are replaced; see understudy access show", &done))
         }
     }
 }
@@ -69,7 +72,7 @@ fn overview(cluster: SystemId, access: &v1::ShowAccessResponse) -> String {
 }
 
 /// Prints only the token, so that a script can use it.
-pub async fn login(global: &Global) -> anyhow::Result<Exit> {
+pub async fn login(global: &Global) -> anyhow::Result<Report> {
     let connection = Connection::of(global)?;
     let (user, password) = connection.login()?;
     if global.expect_cluster.is_some() {
@@ -77,10 +80,10 @@ pub async fn login(global: &Global) -> anyhow::Result<Exit> {
     }
     let client = Client::connect_with(global.endpoints.clone(), global.options(), connection.transport()).await?;
     let answer = client.login(user, &password).await?;
-    report(global.output, &format!("{}\n", answer.token), &answer)
+    Ok(Report::new(format!("{}\n", answer.token), &answer))
 }
 
-pub async fn who_am_i(client: &Client, output: Output) -> anyhow::Result<Exit> {
+pub async fn who_am_i(client: &Client) -> anyhow::Result<Report> {
     let me = client.who_am_i().await?;
     let text = fields(
         16,
@@ -94,10 +97,10 @@ pub async fn who_am_i(client: &Client, output: Output) -> anyhow::Result<Exit> {
             ("durability", user::level_text(me.default_durability())),
         ],
     );
-    report(output, &text, &me)
+    Ok(Report::new(text, &me))
 }
 
-pub async fn ping(global: &Global, settled: bool) -> anyhow::Result<Exit> {
+pub async fn ping(global: &Global, settled: bool) -> anyhow::Result<Report> {
     if global.expect_cluster.is_some() {
         // Only a user learns the id of the cluster.
         connect::client(global).await?;
@@ -118,13 +121,13 @@ pub async fn ping(global: &Global, settled: bool) -> anyhow::Result<Exit> {
         text += &format!("{} {said}\n", node.address);
         json.push(json!({ "address": node.address, field: why.is_none(), "why": why }));
     }
-    report(global.output, &text, &json)?;
-    Ok(if answers.iter().all(|node| node.answer.is_ok()) { Exit::Done } else { Exit::Failed })
+    let exit = if answers.iter().all(|node| node.answer.is_ok()) { Exit::Done } else { Exit::Failed };
+    Ok(Report::new(text, json).exit(exit))
 }
 
-fn changed(output: Output, what: &str, done: &v1::AccessChanged) -> anyhow::Result<Exit> {
+fn changed(what: &str, done: &v1::AccessChanged) -> Report {
     warn_of_pending_members(done);
-    report(output, &format!("{what}\n"), done)
+    Report::new(format!("{what}\n"), done)
 }
 
 pub fn warn_of_pending_members(done: &v1::AccessChanged) {

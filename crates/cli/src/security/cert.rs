@@ -16,10 +16,9 @@ use zeroize::Zeroizing;
 
 use self::args::{CertCommand, IssueArgs, NodeHosts, PlaceArgs};
 use self::files::{Existing, Files};
-use crate::args::Output;
-use crate::exit::{Exit, UsageError};
+use crate::exit::UsageError;
 use crate::input::read_text;
-use crate::output::{print, print_json, print_note, report_unchanged};
+use crate::output::{Report, print_note};
 
 const CA_CERT: &str = "ca.crt";
 const CA_KEY: &str = "ca.key";
@@ -35,9 +34,9 @@ struct Made {
     advice: String,
 }
 
-pub fn run(output: Output, mut command: CertCommand) -> anyhow::Result<Exit> {
+pub fn run(mut command: CertCommand) -> anyhow::Result<Report> {
     if !retain_missing(&mut command) {
-        return report_unchanged(output, "the certificates exist already");
+        return Ok(Report::unchanged("the certificates exist already"));
     }
 
     let Made { written, valid_until, advice } = match command {
@@ -53,14 +52,11 @@ pub fn run(output: Output, mut command: CertCommand) -> anyhow::Result<Exit> {
     };
     let until = DateTime::<Utc>::from(valid_until).to_rfc3339_opts(SecondsFormat::Secs, true);
     let written: Vec<String> = written.iter().map(|path| path.display().to_string()).collect();
-    match output {
-        Output::Table => {
-            let lines: String = written.iter().map(|path| format!("wrote {path}\n")).collect();
-            print(&format!("{lines}valid until {until}\n\n{advice}"))?;
-        }
-        Output::Json => print_json(&json!({ "written": written, "valid_until": until }))?,
-    }
-    Ok(Exit::Done)
+    let lines: String = written.iter().map(|path| format!("wrote {path}\n")).collect();
+    Ok(Report::new(
+        format!("{lines}valid until {until}\n\n{advice}"),
+        json!({ "written": written, "valid_until": until }),
+    ))
 }
 
 /// Applies `--if-not-exists`. Returns whether anything is left to do.
@@ -235,11 +231,11 @@ mod tests {
     use super::*;
     use crate::command_line::{Cli, Command};
 
-    fn cert(dir: &Path, words: &str) -> Result<Exit, String> {
+    fn cert(dir: &Path, words: &str) -> Result<(), String> {
         let line = format!("understudy cert {words} --dir {}", dir.display());
         let cli = Cli::try_parse_from(line.split(' ')).map_err(|error| error.to_string())?;
         let Command::Cert(command) = cli.command else { panic!("another command") };
-        run(Output::Json, command).map_err(|error| format!("{error:#}"))
+        run(command).map(drop).map_err(|error| format!("{error:#}"))
     }
 
     #[test]

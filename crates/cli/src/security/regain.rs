@@ -10,10 +10,10 @@ use tokio::time::{Instant, sleep};
 use understudy_admin::access::hash_password;
 use understudy_server::regain::{Regain, RegainError};
 
-use crate::args::{Global, Output};
+use crate::args::Global;
 use crate::connect::password::read_new_password;
-use crate::exit::{Exit, UsageError};
-use crate::output::{one_line, print, print_json};
+use crate::exit::UsageError;
+use crate::output::{Report, one_line};
 
 #[derive(Debug, Args)]
 pub struct RegainArgs {
@@ -35,7 +35,7 @@ pub struct RegainArgs {
 const WAIT_DEFAULT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(50);
 
-pub async fn run(global: &Global, args: RegainArgs) -> anyhow::Result<Exit> {
+pub async fn run(global: &Global, args: RegainArgs) -> anyhow::Result<Report> {
     let RegainArgs { data_dir, user, address, new_password_file } = args;
     let regain = match Regain::new(&data_dir, &user, &address) {
         Err(RegainError::Invalid(why)) => bail!(UsageError(why)),
@@ -61,15 +61,14 @@ pub async fn run(global: &Global, args: RegainArgs) -> anyhow::Result<Exit> {
             None => sleep(PAUSE).await,
         }
     };
-    match global.output {
-        Output::Json => print_json(&json!({ "user": user, "host_rule": rule, "applied": is_applied }))?,
-        Output::Table if is_applied => {
-            print(&format!("{user} is an admin now, with the new password and the first host rule: {rule}\n"))?
-        }
-        Output::Table => print(&format!(
+
+    let text = if is_applied {
+        format!("{user} is an admin now, with the new password and the first host rule: {rule}\n")
+    } else {
+        format!(
             "no server runs here; its next start makes {user} an admin, with the new password and the first host rule: {rule}\n\
              to withdraw this, delete {file}\n"
-        ))?,
-    }
-    Ok(Exit::Done)
+        )
+    };
+    Ok(Report::new(text, json!({ "user": user, "host_rule": rule, "applied": is_applied })))
 }

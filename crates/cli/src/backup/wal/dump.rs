@@ -14,19 +14,17 @@ use understudy_types::data_dir::WAL;
 use understudy_types::{Lsn, RequestId, SegmentSize};
 use understudy_wal::{DecodeError, DecodedRecord, OfflineLog, OfflineSegment, Op, ReadOnlyFiles, Record};
 
-use self::print::Printer;
+use self::print::Listing;
 use super::args::{RecordKind, WalDumpArgs};
-use crate::args::Output;
 use crate::data::kv::key_of;
-use crate::exit::Exit;
-use crate::output::print_note;
+use crate::output::{Printer, Report, print_note};
 
 /// The first bytes of a file that is compressed with zstd.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// Compression and encryption add far less than a hundredth.
 const STORED_BYTES_MAX: u64 = SegmentSize::MAX.get() / 100 * 101;
 
-pub fn dump(output: Output, args: WalDumpArgs) -> anyhow::Result<Exit> {
+pub fn dump(printer: Printer, args: WalDumpArgs) -> anyhow::Result<Report> {
     let filter = Filter {
         from: args.from.unwrap_or(Lsn::INVALID),
         to: args.to.unwrap_or(Lsn::MAX),
@@ -36,19 +34,18 @@ pub fn dump(output: Output, args: WalDumpArgs) -> anyhow::Result<Exit> {
         prefix: args.prefix.map(|prefix| key_of(prefix, args.keys)).transpose()?,
         request_id: args.request_id,
     };
-    let mut printer = Printer::new(output, args.values, args.stats);
+    let mut listing = Listing::new(printer, args.values, args.stats);
     for path in &args.paths {
         let read = if path.is_dir() {
-            dump_directory(path, &filter, &mut printer)
+            dump_directory(path, &filter, &mut listing)
         } else {
-            dump_file(path, args.key.archive_key_file.as_deref(), &filter, &mut printer)
+            dump_file(path, args.key.archive_key_file.as_deref(), &filter, &mut listing)
         };
         // What was read before the error is still printed.
-        printer.flush()?;
+        listing.flush()?;
         read?;
     }
-    printer.finish()?;
-    Ok(Exit::Done)
+    Ok(listing.finish())
 }
 
 struct Filter {
@@ -95,18 +92,18 @@ fn kind_of(record: &Record) -> RecordKind {
     }
 }
 
-fn dump_directory(path: &Path, filter: &Filter, printer: &mut Printer) -> anyhow::Result<()> {
+fn dump_directory(path: &Path, filter: &Filter, listing: &mut Listing) -> anyhow::Result<()> {
     let in_data_dir = path.join(WAL);
     let dir = if in_data_dir.is_dir() { in_data_dir } else { path.to_owned() };
     let Some(log) = OfflineLog::find(Arc::new(ReadOnlyFiles), dir)? else {
-        return dump_diverged(path, filter, printer);
+        return dump_diverged(path, filter, listing);
     };
     let mut printed = Ok(());
     let end = log.visit(first_position(&log, filter.from), |record| {
         if record.start >= filter.to {
             return ControlFlow::Break(());
         }
-        printed = filter.apply(record).map_or(Ok(()), |record| printer.print(&record));
+        printed = filter.apply(record).map_or(Ok(()), |record| listing.print(&record));
         if printed.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
     printed?;
@@ -117,14 +114,14 @@ fn dump_directory(path: &Path, filter: &Filter, printer: &mut Printer) -> anyhow
 }
 
 /// Prints the files of `wal/diverged`, by timeline and position.
-fn dump_diverged(dir: &Path, filter: &Filter, printer: &mut Printer) -> anyhow::Result<()> {
+fn dump_diverged(dir: &Path, filter: &Filter, listing: &mut Listing) -> anyhow::Result<()> {
     let mut files = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
     files.retain(|file| is_diverged(file));
     if files.is_empty() {
         bail!("{} contains no WAL; give a data directory or segment files", dir.display());
     }
     files.sort();
-    files.iter().try_for_each(|file| dump_file(file, None, filter, printer))
+    files.iter().try_for_each(|file| dump_file(file, None, filter, listing))
 }
 
 fn is_diverged(file: &Path) -> bool {
@@ -148,7 +145,7 @@ fn note_torn_tail(path: &Path, at: Lsn, found: &str) {
     ));
 }
 
-fn dump_file(path: &Path, key_file: Option<&Path>, filter: &Filter, printer: &mut Printer) -> anyhow::Result<()> {
+fn dump_file(path: &Path, key_file: Option<&Path>, filter: &Filter, listing: &mut Listing) -> anyhow::Result<()> {
     let shown = path.display();
     let content = read_segment(path, key_file).with_context(|| format!("cannot read {shown}"))?;
     let mut segment = if is_diverged(path) {
@@ -160,7 +157,7 @@ fn dump_file(path: &Path, key_file: Option<&Path>, filter: &Filter, printer: &mu
         match record {
             Ok(record) => {
                 if let Some(record) = filter.apply(record) {
-                    printer.print(&record)?;
+                    listing.print(&record)?;
                 }
             }
             Err(DecodeError::TooNew(record)) => bail!("cannot read {shown}: {record}"),

@@ -1,20 +1,20 @@
-//! Prints the outcome of a write.
+//! Reports the outcome of a write.
 
 use serde::Serialize;
 use serde_json::{Value, json};
 use understudy_client::{ClientError, CommitOutcome, Position, Reason};
 
-use crate::args::Output;
-use crate::exit::Exit;
-use crate::output::{JsonPosition, print, print_json};
+use crate::output::{JsonPosition, Report};
 
-/// Passes the outcome on. With JSON output, first prints why a write was aborted, or that its outcome is unknown. The error
-/// message goes to standard error in any case.
-pub fn reported<T>(output: Output, outcome: Result<T, ClientError>) -> anyhow::Result<T> {
-    if let (Output::Json, Some(value)) = (output, outcome.as_ref().err().and_then(not_committed)) {
-        print_json(&value)?;
+/// The report of a write. If it has failed, the JSON says why it was aborted, or that its outcome is unknown.
+pub fn write_report<T>(outcome: Result<T, ClientError>, report: impl FnOnce(T) -> Report) -> Report {
+    match outcome {
+        Ok(written) => report(written),
+        Err(error) => match not_committed(&error) {
+            Some(json) => Report::empty().json(json).fail(error),
+            None => Report::empty().fail(error),
+        },
     }
-    Ok(outcome?)
 }
 
 fn not_committed(error: &ClientError) -> Option<Value> {
@@ -38,20 +38,16 @@ fn not_committed(error: &ClientError) -> Option<Value> {
 }
 
 /// `done` is for example "committed". `existed` is only for deletions.
-pub fn print_commit(output: Output, outcome: CommitOutcome, done: &str, existed: Option<bool>) -> anyhow::Result<Exit> {
-    match output {
-        Output::Table => {
-            let by = match outcome.node_name.as_str() {
-                "" => format!("node {}", outcome.node_id),
-                name => name.to_owned(),
-            };
-            print(&format!(
-                "{done} at {}, acknowledged by {by}{}\n",
-                outcome.position,
-                already_text(outcome.already_done)
-            ))?;
-        }
-        Output::Json => print_json(&JsonCommit {
+pub fn commit_report(outcome: Result<CommitOutcome, ClientError>, done: &str, existed: Option<bool>) -> Report {
+    write_report(outcome, |outcome| {
+        let by = match outcome.node_name.as_str() {
+            "" => format!("node {}", outcome.node_id),
+            name => name.to_owned(),
+        };
+        let text =
+            format!("{done} at {}, acknowledged by {by}{}\n", outcome.position, already_text(outcome.already_done));
+
+        let json = JsonCommit {
             position: outcome.position.into(),
             already_done: outcome.already_done,
             node_id: outcome.node_id.to_string(),
@@ -59,9 +55,9 @@ pub fn print_commit(output: Output, outcome: CommitOutcome, done: &str, existed:
             request_id: outcome.request_id.to_string(),
             token: outcome.token.map(|token| token.to_string()),
             existed,
-        })?,
-    }
-    Ok(Exit::Done)
+        };
+        Report::new(text, json)
+    })
 }
 
 /// Where the commits of a command are. A restore that is to undo the command needs `first`.

@@ -12,10 +12,8 @@ use super::advice::UndoAdvice;
 use super::args::ChangesArgs;
 use super::values::{value_json, value_text};
 use super::{progress_bar, show_progress};
-use crate::args::Output;
 use crate::data::kv::KEY_CHARS_MAX;
-use crate::exit::Exit;
-use crate::output::{JsonPosition, counted, insert_bytes, json_line, or_dash, position_text, print, print_note};
+use crate::output::{JsonPosition, Printer, Report, counted, insert_bytes, or_dash, position_text, print_note};
 
 /// The width is fixed, because the rows are printed as they arrive.
 struct Column {
@@ -32,7 +30,7 @@ const COLUMNS: [Column; 5] = [
     Column { header: "CHANGES", width: 0, cell: changes_text },
 ];
 
-pub async fn run(client: &Client, output: Output, args: ChangesArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, printer: Printer, args: ChangesArgs) -> anyhow::Result<Report> {
     let selection = args.filter.selection(args.since)?;
     let values = args.values || selection.single_key;
     if values {
@@ -48,22 +46,16 @@ pub async fn run(client: &Client, output: Output, args: ChangesArgs) -> anyhow::
             bar.suspend(|| print_note(format!("warning: {warning}")));
         }
 
-        let mut text = String::new();
+        let mut batch = printer.batch();
         for commit in message.commits.iter().filter(|commit| !args.deletes || commit.deletes > 0) {
-            text += &match output {
-                Output::Table if is_empty => row(|column| column.header.to_owned()) + &commit_text(commit),
-                Output::Table => commit_text(commit),
-                Output::Json => json_line(&commit_json(commit))?,
-            };
+            let header = if is_empty { row(|column| column.header.to_owned()) } else { String::new() };
+            batch.add(|| header + &commit_text(commit), || commit_json(commit));
             is_empty = false;
         }
-        bar.suspend(|| print(&text))?;
+        bar.suspend(|| batch.print())?;
     }
 
-    if is_empty && matches!(output, Output::Table) {
-        bar.suspend(|| print_note("no commit matches; an earlier --since looks further back"));
-    }
-    Ok(Exit::Done)
+    Ok(Report::empty().text_notes(is_empty.then_some("no commit matches; an earlier --since looks further back")))
 }
 
 fn row(cell: impl Fn(&Column) -> String) -> String {

@@ -13,11 +13,10 @@ use understudy_api::v1;
 use understudy_client::{CallError, Client, Consumer, Position, WatchEvent};
 use understudy_types::ReplicationName;
 
-use super::{announce, event_json, lines, wait_for_closed_output};
-use crate::args::Output;
+use super::{event_json, lines, start_report, wait_for_closed_output};
 use crate::data::load::signals;
-use crate::exit::{Exit, UsageError};
-use crate::output::{json_line, print, print_note};
+use crate::exit::UsageError;
+use crate::output::{Printer, Report, print_note};
 
 /// A little less than the time between the messages of a quiet slot, so that each of them is confirmed.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(900);
@@ -34,9 +33,9 @@ enum End {
     Closed,
 }
 
-struct Printer {
+struct SlotWatch {
     consumer: Consumer,
-    output: Output,
+    printer: Printer,
     commits_left: u64,
     /// Standard output has taken every commit up to here.
     flushed: Position,
@@ -45,10 +44,10 @@ struct Printer {
 
 pub(super) async fn run(
     client: &Client,
-    output: Output,
+    printer: Printer,
     name: &ReplicationName,
     limit: Option<u64>,
-) -> anyhow::Result<Exit> {
+) -> anyhow::Result<Report> {
     let consumer = client.consume(v1::ConsumeRequest { name: name.to_string(), ..Default::default() }).await?;
     if consumer.start().kind() != v1::SlotKind::Logical {
         let message = format!(
@@ -57,18 +56,18 @@ pub(super) async fn run(
         return Err(UsageError(message).into());
     }
     let (flushed, signals) = (consumer.position(), signals()?);
-    announce(output, flushed)?;
-    let mut printer = Printer { consumer, output, commits_left: limit.unwrap_or(u64::MAX), flushed, signals };
-    match printer.follow().await? {
-        End::Clean => printer.confirm_last().await?,
+    printer.print(start_report(flushed))?;
+    let mut watch = SlotWatch { consumer, printer, commits_left: limit.unwrap_or(u64::MAX), flushed, signals };
+    match watch.follow().await? {
+        End::Clean => watch.confirm_last().await?,
         End::Blocked => {
-            let confirmed = printer.confirm_last().await.inspect_err(|error| print_note(format!("error: {error:#}")));
+            let confirmed = watch.confirm_last().await.inspect_err(|error| print_note(format!("error: {error:#}")));
             // The usual exit flushes the output, and would wait for the reader.
             understudy_server::exit::without_handlers(confirmed.is_err().into())
         }
         End::Closed => {}
     }
-    Ok(Exit::Done)
+    Ok(Report::empty())
 }
 
 /// Makes standard output durable if it is a regular file, because the slot does not repeat what is confirmed.
@@ -80,7 +79,7 @@ async fn sync_output() -> anyhow::Result<()> {
     synced.await?.context("cannot flush standard output to disk")
 }
 
-impl Printer {
+impl SlotWatch {
     async fn follow(&mut self) -> anyhow::Result<End> {
         let mut is_closed = spawn_blocking(wait_for_closed_output);
         let mut confirming: JoinSet<Result<v1::AdvanceSlotResponse, CallError>> = JoinSet::new();
@@ -120,23 +119,19 @@ impl Printer {
 
     /// Prints the commits of a message up to the limit. Returns an end if a signal has arrived meanwhile.
     async fn print(&mut self, message: v1::ConsumeResponse) -> anyhow::Result<Option<End>> {
-        let (mut text, mut position) = (String::new(), self.flushed);
+        let mut batch = self.printer.batch();
+        let mut position = self.flushed;
         let count = usize::try_from(self.commits_left).unwrap_or(usize::MAX);
         for event in message.commits.into_iter().take(count).map(WatchEvent::from) {
-            text += &match self.output {
-                Output::Table => lines(&event),
-                Output::Json => json_line(&event_json(event.position, Some(&event)))?,
-            };
+            batch.add(|| lines(&event), || event_json(event.position, Some(&event)));
             (position, self.commits_left) = (event.position, self.commits_left - 1);
         }
         if self.commits_left > 0 && position != self.consumer.position() {
             position = self.consumer.position();
-            if self.output == Output::Json {
-                text += &json_line(&event_json(position, None))?;
-            }
+            batch.add(String::new, || event_json(position, None));
         }
         // A write to a full pipe blocks, and signals must still end the command.
-        let mut write = spawn_blocking(move || print(&text));
+        let mut write = spawn_blocking(move || batch.print());
         let (written, end) = tokio::select! {
             written = &mut write => (written, None),
             _ = self.signals.recv() => match timeout(LAST_WRITE_TIME, write).await {

@@ -6,10 +6,10 @@ use understudy_api::v1;
 use understudy_client::Client;
 
 use crate::data::kv::{KEY_CHARS_MAX, VALUE_CHARS_MAX};
-use crate::output::{Table, insert_bytes, quoted_value, value_or_dash};
+use crate::output::{Report, Table, insert_bytes, quoted_value, value_or_dash};
 
-/// The newest conflicts, as text and as JSON.
-pub(super) async fn list(client: &Client, name: String, limit: usize) -> anyhow::Result<(String, Value)> {
+/// Lists the newest conflicts.
+pub(super) async fn list(client: &Client, name: String, limit: usize) -> anyhow::Result<Report> {
     let mut page = client.list_conflicts(v1::ListConflictsRequest { name: name.clone(), before: 0 }).await?;
     let (total, mut conflicts) = (page.total, std::mem::take(&mut page.conflicts));
     while page.next != 0 && conflicts.len() < limit {
@@ -18,7 +18,7 @@ pub(super) async fn list(client: &Client, name: String, limit: usize) -> anyhow:
     }
     conflicts.truncate(limit);
     let json = json!({ "total": total, "conflicts": conflicts.iter().map(conflict_json).collect::<Value>() });
-    Ok((table(&conflicts, total, &client.system_id().await?.to_string()), json))
+    Ok(Report::new(table(&conflicts, total, &client.system_id().await?.to_string()), json))
 }
 
 /// One of the two writes of a conflict.

@@ -11,14 +11,13 @@ use understudy_types::ReplicationName;
 
 use super::args::CreateSubscriptionArgs;
 use super::{copied_text, source_of, subscription_json};
-use crate::args::{Global, Output};
+use crate::args::Global;
 use crate::data::kv::range::{ranges_cell, ranges_of, to_wire};
-use crate::exit::Exit;
-use crate::output::{counted, duration_text, one_line, print, print_json, print_note, report_unchanged};
+use crate::output::{Report, counted, duration_text, one_line, print_note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) async fn run(client: &Client, global: &Global, args: CreateSubscriptionArgs) -> anyhow::Result<Exit> {
+pub(super) async fn run(client: &Client, global: &Global, args: CreateSubscriptionArgs) -> anyhow::Result<Report> {
     let (name, ranges, source) = (args.name, ranges_of(args.keys)?, Some(source_of(args.source)?));
     let occupied = first_with_keys(client, &ranges).await?;
     let request =
@@ -29,32 +28,28 @@ pub(super) async fn run(client: &Client, global: &Global, args: CreateSubscripti
             if args.wait {
                 follow_copy(client, &name, global.timeout.map(|timeout| timeout.0)).await?;
             }
-            return report_unchanged(global.output, &format!("subscription {name} exists already"));
+            return Ok(Report::unchanged(&format!("subscription {name} exists already")));
         }
         created => created?.subscription.unwrap_or_default(),
     };
 
-    let say = |line: String| match global.output {
-        Output::Table => print(&format!("{}\n", one_line(&line))),
-        Output::Json => Ok(()),
-    };
     let v1::Subscription { source_system_id, slot, .. } = &subscription;
-    say(format!("created subscription {name} to cluster {source_system_id}, with the slot {slot} there"))?;
+    let created = format!("created subscription {name} to cluster {source_system_id}, with the slot {slot} there");
+    global.output.print(Report::empty().text(one_line(&created) + "\n"))?;
     if let Some(range) = occupied {
         let range = ranges_cell(std::slice::from_ref(range));
         print_note(format!("note: this cluster already has keys in the range {range}"));
         print_note("note: for each key the later write wins, and keys that the source lacks are not deleted");
     }
+
+    let mut text = String::new();
     if args.wait {
         let began = Instant::now();
         subscription = follow_copy(client, &name, global.timeout.map(|timeout| timeout.0)).await?;
         let (keys, time) = (counted(subscription.copied_keys, "key"), duration_text(began.elapsed()));
-        say(format!("copied {keys} in {time}; the subscription now follows the source"))?;
+        text = format!("copied {keys} in {time}; the subscription now follows the source\n");
     }
-    if global.output == Output::Json {
-        print_json(&subscription_json(&subscription))?;
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(text, subscription_json(&subscription)))
 }
 
 async fn exists(client: &Client, name: &ReplicationName) -> Result<bool, CallError> {

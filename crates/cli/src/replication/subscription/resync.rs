@@ -8,14 +8,13 @@ use understudy_types::{ClusterVersion, Feature, command_for};
 use super::args::{LostWrites, ResyncArgs};
 use super::create::follow_copy;
 use super::{source_of, subscription_json};
-use crate::args::{Global, Output};
-use crate::exit::Exit;
-use crate::output::{counted, one_line, position_text, print, print_note, report};
+use crate::args::Global;
+use crate::output::{Report, counted, one_line, position_text, print_note};
 
 /// JSON has the whole keys.
 const KEY_CHARS_MAX: usize = 60;
 
-pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> anyhow::Result<Exit> {
+pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> anyhow::Result<Report> {
     let ResyncArgs { name, source, lost_writes, source_wins, wait } = args;
     if source_wins {
         // An older server would ignore the field.
@@ -33,13 +32,11 @@ pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> a
     let answer = client.resync_subscription(request).await?;
     let mut subscription = answer.subscription.unwrap_or_default();
 
-    if global.output == Output::Table {
-        let source = one_line(&subscription.source_system_id);
-        let position = position_text(answer.position);
-        print(&format!(
-            "resyncing subscription {name} from cluster {source}; the changes here begin after {position}\n"
-        ))?;
-    }
+    let source = one_line(&subscription.source_system_id);
+    let position = position_text(answer.position);
+    let begun =
+        format!("resyncing subscription {name} from cluster {source}; the changes here begin after {position}\n");
+    global.output.print(Report::empty().text(begun))?;
     if answer.source_went_back && answer.keeps_lost_writes {
         print_note("note: the writes that the source has lost stay here; if it subscribes to them, resync there too");
     } else if answer.source_went_back {
@@ -71,8 +68,7 @@ pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> a
         && subscription.removed_keys > 0
         && let Ok(cluster) = client.system_id().await
     {
-        let preview =
-            command_for(cluster, format!("undo --since {} --include-subscribed", position_text(answer.position)));
+        let preview = command_for(cluster, format!("undo --since {position} --include-subscribed"));
         print_note(format!(
             "note: to preview an undo of the resync and of all other commits since it began: {preview}"
         ));
@@ -82,7 +78,7 @@ pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> a
     json["first_position"] = json!(answer.position);
     json["source_went_back"] = answer.source_went_back.into();
     json["keeps_lost_writes"] = answer.keeps_lost_writes.into();
-    report(global.output, &text, &json)
+    Ok(Report::new(text, json))
 }
 
 /// What to do about keys that differ.

@@ -5,19 +5,18 @@ use understudy_api::v1;
 use understudy_client::{Client, ClientError};
 
 use super::args::{GrantArgs, RoleCommand};
-use super::{changed, report};
-use crate::args::Output;
+use super::changed;
 use crate::data::kv::key_of;
 use crate::data::kv::range::{key_end, prefix_end};
-use crate::exit::{Exit, UsageError};
-use crate::output::{Table, insert_bytes, report_unchanged, value_or_dash, yes_or_no};
+use crate::exit::UsageError;
+use crate::output::{Report, Table, insert_bytes, value_or_dash, yes_or_no};
 
-pub async fn run(client: &Client, output: Output, command: RoleCommand) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, command: RoleCommand) -> anyhow::Result<Report> {
     let change = v1::ChangeRoleRequest::default();
     let (what, done) = match command {
         RoleCommand::List => {
             let roles = client.show_access().await?.roles;
-            return report(output, &table(&roles), &roles.iter().map(json).collect::<Vec<_>>());
+            return Ok(Report::new(table(&roles), roles.iter().map(json).collect::<Vec<_>>()));
         }
         RoleCommand::Add { args, if_not_exists } => {
             let is_bare = !has_keys(&args) && !args.read && !args.write;
@@ -28,14 +27,14 @@ pub async fn run(client: &Client, output: Output, command: RoleCommand) -> anyho
             let what = format!("added role {name}, which {may}");
             match client.add_role(v1::AddRoleRequest { name: name.clone(), grants: Vec::from_iter(grant) }).await {
                 Err(ClientError::Invalid { .. }) if if_not_exists && exists(client, &name).await? => {
-                    return report_unchanged(output, &format!("role {name} exists already"));
+                    return Ok(Report::unchanged(&format!("role {name} exists already")));
                 }
                 done => (what, done?),
             }
         }
         RoleCommand::Remove { name, if_exists } => match client.remove_role(&name).await {
             Err(ClientError::Invalid { .. }) if if_exists && !exists(client, &name).await? => {
-                return report_unchanged(output, &format!("there is no role {name}"));
+                return Ok(Report::unchanged(&format!("there is no role {name}")));
             }
             done => (format!("removed role {name}"), done?),
         },
@@ -51,7 +50,7 @@ pub async fn run(client: &Client, output: Output, command: RoleCommand) -> anyho
             (what, client.change_role(v1::ChangeRoleRequest { name: args.name, revoke: vec![grant], ..change }).await?)
         }
     };
-    changed(output, &what, &done)
+    Ok(changed(&what, &done))
 }
 
 async fn exists(client: &Client, name: &str) -> Result<bool, ClientError> {

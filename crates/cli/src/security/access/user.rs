@@ -6,18 +6,17 @@ use understudy_client::{Client, ClientError};
 use understudy_types::DurabilityLevel;
 
 use super::args::{UserCommand, UserRolesArgs};
-use super::{changed, report};
-use crate::args::Output;
+use super::changed;
 use crate::connect::password::new_password;
-use crate::exit::{Exit, UsageError};
-use crate::output::{Table, bytes_text, or_dash, report_unchanged, value_or_dash, yes_or_no};
+use crate::exit::UsageError;
+use crate::output::{Report, Table, bytes_text, or_dash, value_or_dash, yes_or_no};
 
-pub async fn run(client: &Client, output: Output, command: UserCommand) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, command: UserCommand) -> anyhow::Result<Report> {
     let change = v1::ChangeUserRequest::default();
     let (what, done) = match command {
         UserCommand::List => {
             let users = client.show_access().await?.users;
-            return report(output, &table(&users), &users);
+            return Ok(Report::new(table(&users), &users));
         }
         UserCommand::Add { name, roles, password, if_not_exists } => {
             // In etcdctl, what follows a colon is the password.
@@ -36,14 +35,14 @@ pub async fn run(client: &Client, output: Output, command: UserCommand) -> anyho
             };
             match client.add_user(v1::AddUserRequest { name: name.clone(), password, roles, limits: None }).await {
                 Err(ClientError::Invalid { .. }) if if_not_exists && exists(client, &name).await? => {
-                    return report_unchanged(output, &format!("user {name} exists already"));
+                    return Ok(Report::unchanged(&format!("user {name} exists already")));
                 }
                 done => (what, done?),
             }
         }
         UserCommand::Remove { name, if_exists } => match client.remove_user(&name).await {
             Err(ClientError::Invalid { .. }) if if_exists && !exists(client, &name).await? => {
-                return report_unchanged(output, &format!("there is no user {name}"));
+                return Ok(Report::unchanged(&format!("there is no user {name}")));
             }
             done => (format!("removed user {name}"), done?),
         },
@@ -77,7 +76,7 @@ pub async fn run(client: &Client, output: Output, command: UserCommand) -> anyho
             (format!("the default durability of user {name} is {text} now"), set_durability(client, name, level).await?)
         }
     };
-    changed(output, &what, &done)
+    Ok(changed(&what, &done))
 }
 
 async fn exists(client: &Client, name: &str) -> Result<bool, ClientError> {

@@ -8,10 +8,9 @@ use understudy_api::convert::escape;
 use understudy_wal::{CommitRecord, DecodedRecord, Expiry, KeyMeta, Op, Record, Stamp};
 
 use super::kind_of;
-use crate::args::Output;
 use crate::backup::wal::args::RecordKind;
 use crate::backup::wal::time_text;
-use crate::output::{JsonPosition, Table, bytes_text, insert_bytes, json_line, print, quoted_value};
+use crate::output::{Batch, JsonPosition, Printer, Report, Table, bytes_text, insert_bytes, quoted_value};
 
 /// The text that is collected for one write to standard output, in bytes.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -23,17 +22,16 @@ struct Count {
     bytes: u64,
 }
 
-pub struct Printer {
-    output: Output,
+pub struct Listing {
     values: bool,
     /// `None` if the records themselves are printed.
     counts: Option<BTreeMap<RecordKind, Count>>,
-    buffer: String,
+    batch: Batch,
 }
 
-impl Printer {
-    pub fn new(output: Output, values: bool, only_counts: bool) -> Self {
-        Self { output, values, counts: only_counts.then(BTreeMap::new), buffer: String::new() }
+impl Listing {
+    pub fn new(printer: Printer, values: bool, only_counts: bool) -> Self {
+        Self { values, counts: only_counts.then(BTreeMap::new), batch: printer.batch() }
     }
 
     pub fn print(&mut self, record: &DecodedRecord) -> anyhow::Result<()> {
@@ -43,26 +41,18 @@ impl Printer {
             count.bytes += record.end.saturating_since(record.start);
             return Ok(());
         }
-        self.buffer += &match self.output {
-            Output::Table => text(record, self.values),
-            Output::Json => json_line(&object(record, self.values))?,
-        };
-        if self.buffer.len() >= BUFFER_BYTES { self.flush() } else { Ok(()) }
+
+        self.batch.add(|| text(record, self.values), || object(record, self.values));
+        if self.batch.bytes() >= BUFFER_BYTES { self.flush() } else { Ok(()) }
     }
 
     pub fn flush(&mut self) -> anyhow::Result<()> {
-        Ok(print(&std::mem::take(&mut self.buffer))?)
+        Ok(self.batch.print()?)
     }
 
-    /// Prints the counts, if records were counted.
-    pub fn finish(mut self) -> anyhow::Result<()> {
-        if let Some(counts) = self.counts.take() {
-            self.buffer += &match self.output {
-                Output::Table => counts_text(&counts),
-                Output::Json => counts_json(&counts)?,
-            };
-        }
-        self.flush()
+    /// Has the counts, if records were counted.
+    pub fn finish(self) -> Report {
+        self.counts.as_ref().map_or_else(Report::empty, counts_report)
     }
 }
 
@@ -208,11 +198,12 @@ fn counts_text(counts: &BTreeMap<RecordKind, Count>) -> String {
         .render()
 }
 
-fn counts_json(counts: &BTreeMap<RecordKind, Count>) -> anyhow::Result<String> {
-    let line = |(kind, count): (&RecordKind, &Count)| {
-        json_line(&json!({ "kind": name_of(*kind), "records": count.records, "bytes": count.bytes }))
-    };
-    counts.iter().map(line).collect()
+fn counts_report(counts: &BTreeMap<RecordKind, Count>) -> Report {
+    let mut report = Report::empty().text(counts_text(counts));
+    for (kind, count) in counts {
+        report = report.json(json!({ "kind": name_of(*kind), "records": count.records, "bytes": count.bytes }));
+    }
+    report
 }
 
 #[cfg(test)]

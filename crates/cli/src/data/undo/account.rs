@@ -1,4 +1,4 @@
-//! Prints what an undo does. Each key appears once, however many calls the undo takes.
+//! Counts and prints what an undo does. Each key appears once, however many calls the undo takes.
 
 use std::collections::BTreeMap;
 
@@ -11,15 +11,15 @@ use understudy_types::Position;
 use super::advice::UndoAdvice;
 use super::changes::{author_json, author_text, commit_json, commit_text};
 use super::values::{value_json, value_text};
-use crate::args::{Moment, Output};
+use crate::args::Moment;
 use crate::exit::Exit;
-use crate::output::{JsonPosition, counted, insert_bytes, json_line, print, print_note, report};
+use crate::output::{JsonPosition, Printer, Report, counted, insert_bytes, print_note};
 
 /// How many of the restored keys are listed, and of the deleted ones.
 const EXAMPLES_MAX: u64 = 5;
 
-pub struct Report {
-    output: Output,
+pub struct Account {
+    printer: Printer,
     advice: UndoAdvice,
     selection: v1::CommitSelection,
     options: v1::UndoOptions,
@@ -37,9 +37,9 @@ pub struct Report {
     begun: Option<v1::Position>,
 }
 
-impl Report {
+impl Account {
     pub fn new(
-        output: Output,
+        printer: Printer,
         advice: UndoAdvice,
         selection: v1::CommitSelection,
         options: v1::UndoOptions,
@@ -47,7 +47,7 @@ impl Report {
         lists_all: bool,
     ) -> Self {
         Self {
-            output,
+            printer,
             advice,
             selection,
             options,
@@ -104,7 +104,7 @@ impl Report {
             }
         }
 
-        let mut text = String::new();
+        let mut batch = self.printer.batch();
         for entry in message.keys {
             if self.last_key.as_ref().is_some_and(|last| entry.key <= *last) {
                 continue;
@@ -119,27 +119,21 @@ impl Report {
 
             let is_listed = outcome != UndoOutcome::AlreadyDone && (!is_routine || *count <= EXAMPLES_MAX);
             if self.lists_all || is_listed || entry.effect_remains {
-                text += &match self.output {
-                    Output::Table => key_text(&entry),
-                    Output::Json => json_line(&key_json(&entry))?,
-                };
+                batch.add(|| key_text(&entry), || key_json(&entry));
             }
             self.last_key = Some(entry.key);
         }
-        Ok(print(&text)?)
+        Ok(batch.print()?)
     }
 
     fn print_plan(&self) -> anyhow::Result<()> {
         let (Some(plan), Some(command)) = (&self.plan, self.command()) else { return Ok(()) };
-        if let Output::Table = self.output {
-            let mut text =
-                format!("{} selected, with old values from the {}\n", counted(plan.commits, "commit"), plan.source);
-            text.extend(plan.first.iter().map(|first| format!("first  {}", commit_text(first))));
-            text.extend(
-                plan.last.iter().filter(|_| plan.commits > 1).map(|last| format!("last   {}", commit_text(last))),
-            );
-            print(&text)?;
-        }
+
+        let mut text =
+            format!("{} selected, with old values from the {}\n", counted(plan.commits, "commit"), plan.source);
+        text.extend(plan.first.iter().map(|first| format!("first  {}", commit_text(first))));
+        text.extend(plan.last.iter().filter(|_| plan.commits > 1).map(|last| format!("last   {}", commit_text(last))));
+        self.printer.print(Report::empty().text(text))?;
 
         if !plan.warning.is_empty() {
             print_note(format!("warning: {}", plan.warning));
@@ -194,7 +188,7 @@ impl Report {
         self.advice.command(&selection, options, first, first)
     }
 
-    pub fn finish(mut self, fails_if_incomplete: bool) -> anyhow::Result<Exit> {
+    pub fn finish(mut self, fails_if_incomplete: bool) -> Report {
         let outcomes = [UndoOutcome::Restored, UndoOutcome::Deleted, UndoOutcome::Expired, UndoOutcome::AlreadyDone];
         let [restored, deleted, expired, done] =
             outcomes.map(|outcome| self.counts.get(&outcome).copied().unwrap_or(0));
@@ -209,9 +203,8 @@ impl Report {
         let apply_command = self.command().filter(|_| !self.applies);
         let undo_command = begun.map(|first| self.undo_command(first));
         self.print_consequences(has_writes);
-        if restored.max(deleted) > EXAMPLES_MAX && !self.lists_all && matches!(self.output, Output::Table) {
-            print("  and more; --all-keys lists all\n")?;
-        }
+        let has_unlisted = restored.max(deleted) > EXAMPLES_MAX && !self.lists_all;
+        let unlisted = if has_unlisted { "  and more; --all-keys lists all\n" } else { "" };
 
         let keys = counted(restored, "key");
         let mut text = if self.keys() == 0 {
@@ -248,8 +241,8 @@ impl Report {
             "apply_command": apply_command,
             "undo_command": undo_command,
         });
-        report(self.output, &text, &json)?;
-        Ok(if fails_if_incomplete && self.remaining > 0 { Exit::Negative } else { Exit::Done })
+        let exit = if fails_if_incomplete && self.remaining > 0 { Exit::Negative } else { Exit::Done };
+        Report::new(unlisted.to_owned() + &text, json).exit(exit)
     }
 }
 
