@@ -2,6 +2,7 @@
 
 mod foreign;
 mod groups;
+mod handling;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -10,6 +11,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use understudy_types::{RestorePointName, SystemId};
 
+pub use self::handling::Handling;
 use crate::args::{Global, accept_spellings};
 use crate::backup::base::args::BackupCommand;
 use crate::backup::demote::{DemoteArgs, FenceArgs};
@@ -40,6 +42,7 @@ use crate::data::undo::args::{ChangesArgs, UndoArgs};
 use crate::data::usage::UsageArgs;
 use crate::data::watch::args::WatchArgs;
 use crate::demo::args::DemoArgs;
+use crate::output::Printer;
 use crate::replication::slot::SlotCommand;
 use crate::replication::subscription::args::SubscriptionCommand;
 use crate::replication::sync::SyncArgs;
@@ -64,6 +67,11 @@ impl Cli {
         let mut command = groups::with_grouped_help(Self::command());
         let matches = command.try_get_matches_from_mut(&words).map_err(|error| foreign::with_pointer(error, &words))?;
         Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+    }
+
+    pub fn printer(&self) -> Printer {
+        let is_demo_in_json = matches!(&self.command, Command::Demo(args) if args.json);
+        if is_demo_in_json { Printer::JSON } else { self.global.output }
     }
 }
 

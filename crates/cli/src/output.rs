@@ -1,8 +1,14 @@
-//! Formats and prints tables, JSON and bytes.
+//! Formats and prints results.
 //!
-//! Labels, sites, settings and errors contain text that users chose. Nothing but [`print_bytes`] passes control characters on,
-//! and a cell, a field or a message stays on its line.
+//! A command returns a [`Report`], which has its result both as text and as JSON, and `main` gives it to the [`Printer`]. A command
+//! that prints before its end gets the printer, and gives it further reports, or a [`Batch`] for each part of a long stream.
+//!
+//! Labels, sites, settings and errors contain text that users chose. Nothing but [`print_bytes`] and [`Report::bytes`] passes
+//! control characters on, and a cell, a field or a message stays on its line.
 
+mod printer;
+mod report;
+mod table;
 mod value;
 
 use std::fmt::Display;
@@ -12,7 +18,6 @@ use std::time::{Duration, SystemTime};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use comfy_table::{Cell, CellAlignment, ColumnConstraint, Table, presets};
 use serde::{Deserialize, Serialize};
 use understudy_api::convert::timestamp_from_millis;
 use understudy_api::v1;
@@ -20,77 +25,15 @@ use understudy_server::settings::format_ms;
 pub use understudy_types::text::{bytes_text, one_line};
 use understudy_types::{Lsn, Position, millis};
 
+pub use self::printer::{Batch, Printer};
+pub use self::report::Report;
+pub use self::table::Table;
 pub use self::value::{quoted_value, value_text};
-use crate::args::Output;
 use crate::exit::Exit;
-
-/// A table without borders. Text is aligned to the left, numbers to the right.
-pub struct Grid {
-    table: Table,
-    numeric: Vec<bool>,
-}
-
-impl Grid {
-    /// Columns whose name begins with `>` contain numbers.
-    pub fn new(header: &[&str]) -> Self {
-        let numeric: Vec<bool> = header.iter().map(|name| name.starts_with('>')).collect();
-        let mut grid = Self { table: Table::new(), numeric };
-        grid.table.load_style(presets::NOTHING);
-        let names: Vec<String> = header.iter().map(|name| name.trim_start_matches('>').to_owned()).collect();
-        let cells = grid.cells(names);
-        grid.table.set_header(cells);
-        grid
-    }
-
-    pub fn row(&mut self, cells: Vec<String>) {
-        let cells = self.cells(cells);
-        self.table.add_row(cells);
-    }
-
-    fn cells(&self, texts: Vec<String>) -> Vec<Cell> {
-        let alignment = |numeric: bool| if numeric { CellAlignment::Right } else { CellAlignment::Left };
-        texts
-            .into_iter()
-            .zip(&self.numeric)
-            .map(|(text, numeric)| Cell::new_owned(one_line(&text)).set_alignment(alignment(*numeric)))
-            .collect()
-    }
-
-    /// Leaves out the columns with these names.
-    pub fn hide(&mut self, names: &[&str]) {
-        let header = self.table.header().into_iter().flat_map(|row| row.cell_iter());
-        let titles: Vec<String> = header.map(Cell::content).collect();
-        for (column, title) in self.table.column_iter_mut().zip(titles) {
-            if names.contains(&title.as_str()) {
-                column.set_constraint(ColumnConstraint::Hidden);
-            }
-        }
-    }
-
-    /// The lines of the table, without trailing blanks and common indentation.
-    pub fn render(&self) -> String {
-        let lines: Vec<String> = self.table.lines().map(|line| line.trim_end().to_owned()).collect();
-        let indent = lines.iter().map(|line| line.len() - line.trim_start().len()).min().unwrap_or(0);
-        lines.iter().map(|line| format!("{}\n", line.get(indent..).unwrap_or_default())).collect()
-    }
-}
 
 /// Lines with a name, padded to `width`, and a value.
 pub fn fields<'a>(width: usize, fields: impl IntoIterator<Item = (&'a str, String)>) -> String {
     fields.into_iter().map(|(name, value)| format!("{name:<width$}{}\n", one_line(&value))).collect()
-}
-
-/// Writes lines to standard output.
-pub fn print(text: &str) -> io::Result<()> {
-    print_bytes(escape_lines(text).as_bytes())
-}
-
-/// Like [`print`], for a command that must finish its work even if the reader has closed the pipe.
-pub fn print_and_go_on(text: &str) -> io::Result<()> {
-    match io::stdout().write_all(escape_lines(text).as_bytes()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        result => result,
-    }
 }
 
 fn escape_lines(text: &str) -> String {
@@ -104,7 +47,8 @@ pub fn print_note(note: impl Display) {
     io::stderr().write_all(line.as_bytes()).ok();
 }
 
-/// Writes bytes to standard output. Exits successfully when the reader has closed the pipe, as `head` does.
+/// Writes a file, such as a dump, to standard output, whatever `--output` says. Exits successfully when the reader has
+/// closed the pipe, as `head` does.
 pub fn print_bytes(bytes: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
@@ -113,26 +57,8 @@ pub fn print_bytes(bytes: &[u8]) -> io::Result<()> {
     }
 }
 
-pub fn print_json(value: &impl Serialize) -> anyhow::Result<()> {
-    Ok(print(&json_line(value)?)?)
-}
-
-/// Prints a result in the format that was asked for.
-pub fn report(output: Output, text: &str, json: &impl Serialize) -> anyhow::Result<Exit> {
-    match output {
-        Output::Table => print(text)?,
-        Output::Json => print_json(json)?,
-    }
-    Ok(Exit::Done)
-}
-
-/// The result of a command with a flag such as `--if-exists`, whose work was done before.
-pub fn report_unchanged(output: Output, why: &str) -> anyhow::Result<Exit> {
-    report(output, &format!("{}; nothing was changed\n", one_line(why)), &serde_json::json!({ "unchanged": true }))
-}
-
-pub fn json_line(value: &impl Serialize) -> anyhow::Result<String> {
-    Ok(format!("{}\n", serde_json::to_string(value)?))
+fn json_line(value: impl Serialize) -> String {
+    serde_json::to_string(&value).expect("results have only maps whose keys are text") + "\n"
 }
 
 /// Adds bytes to a JSON object: as text under `name` if they are UTF-8, otherwise in base64 under `name_base64`.
@@ -168,6 +94,10 @@ pub fn position_text(position: Option<v1::Position>) -> String {
 /// A text in a table; a dash for an empty one.
 pub fn or_dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
+}
+
+pub fn yes_or_no(is_true: bool) -> &'static str {
+    if is_true { "yes" } else { "no" }
 }
 
 /// For example "1 key" or "2 keys".
@@ -216,19 +146,8 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_aligned_to_the_right() {
-        let mut grid = Grid::new(&["NAME", ">BYTES"]);
-        grid.row(vec!["a".to_owned(), "7".to_owned()]);
-        grid.row(vec!["bcdef".to_owned(), "12345".to_owned()]);
-        assert_eq!(grid.render(), "NAME   BYTES\na          7\nbcdef  12345\n");
-    }
-
-    #[test]
-    fn text_of_users_stays_in_its_cell_and_its_field() {
+    fn text_of_users_stays_in_its_field() {
         let label = "a\nb\x1b[2J".to_owned();
-        let mut grid = Grid::new(&["LABEL", "NODE"]);
-        grid.row(vec![label.clone(), "n1".to_owned()]);
-        assert_eq!(grid.render(), "LABEL        NODE\na\\nb\\x1b[2J  n1\n");
         assert_eq!(fields(6, [("label", label)]), "label a\\nb\\x1b[2J\n");
         assert_eq!(escape_lines("a\rb\n\x07\n"), "a\\rb\n\\x07\n");
     }
@@ -236,7 +155,7 @@ mod tests {
     #[test]
     fn printed_json_keeps_its_meaning() {
         let value = serde_json::json!({ "label": "\n\x1b\x7f\u{9b}\u{202e}\\" });
-        let printed = escape_lines(&json_line(&value).expect("JSON"));
+        let printed = escape_lines(&json_line(&value));
         assert!(printed.is_ascii());
         assert_eq!(serde_json::from_str::<serde_json::Value>(&printed).expect("JSON"), value);
     }

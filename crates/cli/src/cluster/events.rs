@@ -3,43 +3,33 @@
 use understudy_api::v1;
 use understudy_client::Client;
 
-use crate::args::Output;
-use crate::exit::Exit;
-use crate::output::{Grid, print, print_json, value_or_dash};
+use crate::output::{Report, Table, value_or_dash};
 
-pub async fn events(client: &Client, output: Output, limit: u32) -> anyhow::Result<Exit> {
+pub async fn events(client: &Client, limit: u32) -> anyhow::Result<Report> {
     let events = client.events(limit).await?;
-    match output {
-        Output::Table => {
-            let mut grid = Grid::new(&["TIME", ">GENERATION", "EVENT"]);
-            for event in &events {
-                grid.row(vec![value_or_dash(event.time), event.generation.to_string(), event.text.clone()]);
-            }
-            print(&grid.render())?;
-        }
-        Output::Json => print_json(&events)?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(events_text(&events), &events))
 }
 
-pub async fn why(client: &Client, output: Output) -> anyhow::Result<Exit> {
+fn events_text(events: &[v1::Event]) -> String {
+    Table::of(events)
+        .text("TIME", |event| value_or_dash(event.time))
+        .number("GENERATION", |event| event.generation)
+        .text("EVENT", |event| &event.text)
+        .render()
+}
+
+pub async fn why(client: &Client) -> anyhow::Result<Report> {
     let answer = client.explain().await?;
-    match output {
-        Output::Table => print(&text(&answer))?,
-        Output::Json => print_json(&answer)?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(text(&answer), &answer))
 }
 
 fn text(answer: &v1::ExplainResponse) -> String {
     let mut text = format!("{}\n", answer.summary);
     if !answer.candidates.is_empty() {
-        let mut grid = Grid::new(&["MEMBER", "WOULD TAKE OVER"]);
-        for candidate in &answer.candidates {
-            let verdict = if candidate.why_not.is_empty() { "yes" } else { &candidate.why_not };
-            grid.row(vec![candidate.name.clone(), verdict.to_owned()]);
-        }
-        text += &format!("\n{}", grid.render());
+        let candidates = Table::of(&answer.candidates)
+            .text("MEMBER", |candidate| &candidate.name)
+            .text("WOULD TAKE OVER", |candidate| if candidate.why_not.is_empty() { "yes" } else { &candidate.why_not });
+        text += &format!("\n{}", candidates.render());
     }
     text
 }

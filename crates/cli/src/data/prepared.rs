@@ -5,10 +5,9 @@ use serde_json::{Value, json};
 use understudy_client::{Client, Finish, Prepared};
 use understudy_types::{GlobalId, millis};
 
-use crate::args::{Output, WriteArgs};
-use crate::data::kv::outcome::{print_commit, reported};
-use crate::exit::Exit;
-use crate::output::{Grid, JsonPosition, duration_text, or_dash, print, print_json, time_text};
+use crate::args::WriteArgs;
+use crate::data::kv::outcome::commit_report;
+use crate::output::{JsonPosition, Report, Table, duration_text, or_dash, time_text};
 
 #[derive(Debug, Subcommand)]
 pub enum PreparedCommand {
@@ -28,33 +27,36 @@ pub struct FinishArgs {
     pub write: WriteArgs,
 }
 
-pub async fn run(client: &Client, output: Output, command: PreparedCommand) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, command: PreparedCommand) -> anyhow::Result<Report> {
     let (finish, args, done) = match command {
-        PreparedCommand::List => return list(client, output).await,
+        PreparedCommand::List => return list(client).await,
         PreparedCommand::Commit(args) => (Finish::commit(&args.global_id), args.write, "committed"),
         PreparedCommand::Rollback(args) => (Finish::rollback(&args.global_id), args.write, "rolled back"),
     };
     let finish = args.durability.into_iter().fold(finish, Finish::level);
     let finish = args.request_id.into_iter().fold(finish, Finish::request_id);
-    print_commit(output, reported(output, client.finish_prepared(finish).await)?, done, None)
+    Ok(commit_report(client.finish_prepared(finish).await, done, None))
 }
 
-async fn list(client: &Client, output: Output) -> anyhow::Result<Exit> {
+async fn list(client: &Client) -> anyhow::Result<Report> {
     let all = client.prepared().await?;
-    match output {
-        Output::Table if all.is_empty() => print("no prepared transactions\n")?,
-        Output::Table => {
-            let mut grid = Grid::new(&["GLOBAL ID", ">AGE", "USER", "POSITION", ">WRITES", ">READS", "PREPARED"]);
-            for it in &all {
-                let (id, age, position) = (it.global_id.to_string(), duration_text(it.age), it.position.to_string());
-                let (writes, reads) = (it.writes.to_string(), it.reads.to_string());
-                grid.row(vec![id, age, or_dash(&it.user), position, writes, reads, time_text(it.time)]);
-            }
-            print(&grid.render())?;
-        }
-        Output::Json => print_json(&all.iter().map(prepared_json).collect::<Value>())?,
+    Ok(Report::new(table(&all), all.iter().map(prepared_json).collect::<Value>()))
+}
+
+fn table(transactions: &[Prepared]) -> String {
+    if transactions.is_empty() {
+        return "no prepared transactions\n".to_owned();
     }
-    Ok(Exit::Done)
+
+    Table::of(transactions)
+        .text("GLOBAL ID", |txn| &txn.global_id)
+        .number("AGE", |txn| duration_text(txn.age))
+        .text("USER", |txn| or_dash(&txn.user))
+        .text("POSITION", |txn| txn.position)
+        .number("WRITES", |txn| txn.writes)
+        .number("READS", |txn| txn.reads)
+        .text("PREPARED", |txn| time_text(txn.time))
+        .render()
 }
 
 fn prepared_json(prepared: &Prepared) -> Value {

@@ -6,11 +6,10 @@ use understudy_api::{convert, v1};
 use understudy_client::{Client, Position, Reason};
 use understudy_types::ReplicationName;
 
-use crate::args::{KEY_FLAGS, KeySetArgs, Output, parse_position};
+use crate::args::{KEY_FLAGS, KeySetArgs, parse_position};
 use crate::cluster::history;
 use crate::data::kv::range::{ranges_cell, ranges_json, ranges_of, to_wire};
-use crate::exit::Exit;
-use crate::output::{Grid, bytes_text, duration_text, one_line, position_text, report, report_unchanged};
+use crate::output::{Report, Table, bytes_text, duration_text, one_line, position_text, value_or_dash};
 
 #[derive(Debug, Subcommand)]
 pub enum SlotCommand {
@@ -60,28 +59,27 @@ pub struct CreateSlotArgs {
     pub if_not_exists: bool,
 }
 
-pub async fn run(client: &Client, output: Output, command: SlotCommand) -> anyhow::Result<Exit> {
-    let (text, json) = match command {
-        SlotCommand::Create(args) => return create(client, output, args).await,
+pub async fn run(client: &Client, command: SlotCommand) -> anyhow::Result<Report> {
+    match command {
+        SlotCommand::Create(args) => create(client, args).await,
         SlotCommand::List => {
             let slots = client.list_slots().await?.slots;
-            (table(&slots), slots.iter().map(slot_json).collect())
+            Ok(Report::new(table(&slots), slots.iter().map(slot_json).collect::<Value>()))
         }
-        SlotCommand::Advance { name, position } => advance(client, &name, position).await?,
+        SlotCommand::Advance { name, position } => advance(client, &name, position).await,
         SlotCommand::Drop { name, if_exists } => {
             match client.drop_slot(v1::DropSlotRequest { name: name.to_string(), ..Default::default() }).await {
                 Err(error) if if_exists && error.reason() == Some(Reason::UnknownSlot) => {
-                    return report_unchanged(output, &format!("there is no slot {name}"));
+                    return Ok(Report::unchanged(&format!("there is no slot {name}")));
                 }
                 dropped => dropped?,
             };
-            (format!("dropped slot {name}\n"), json!({ "name": name.as_str() }))
+            Ok(Report::new(format!("dropped slot {name}\n"), json!({ "name": name.as_str() })))
         }
-    };
-    report(output, &text, &json)
+    }
 }
 
-async fn create(client: &Client, output: Output, args: CreateSlotArgs) -> anyhow::Result<Exit> {
+async fn create(client: &Client, args: CreateSlotArgs) -> anyhow::Result<Report> {
     let CreateSlotArgs { name, logical, temporary, .. } = args;
     let ranges = ranges_of(args.keys)?;
     let kind = if logical || !ranges.is_empty() { v1::SlotKind::Logical } else { v1::SlotKind::Physical };
@@ -90,7 +88,7 @@ async fn create(client: &Client, output: Output, args: CreateSlotArgs) -> anyhow
     let request = v1::CreateSlotRequest { name: name.to_string(), keys, temporary, ..request };
     let created = match client.create_slot(request).await {
         Err(error) if args.if_not_exists && error.reason() == Some(Reason::NameInUse) => {
-            return report_unchanged(output, &format!("slot {name} exists already"));
+            return Ok(Report::unchanged(&format!("slot {name} exists already")));
         }
         created => created?,
     };
@@ -103,17 +101,17 @@ async fn create(client: &Client, output: Output, args: CreateSlotArgs) -> anyhow
         "position": created.position,
         "system_id": created.system_id,
     });
-    report(output, &text, &json)
+    Ok(Report::new(text, json))
 }
 
-async fn advance(client: &Client, name: &ReplicationName, mut to: Option<Position>) -> anyhow::Result<(String, Value)> {
+async fn advance(client: &Client, name: &ReplicationName, mut to: Option<Position>) -> anyhow::Result<Report> {
     history::complete(client, &mut to).await?;
     let request = v1::AdvanceSlotRequest { name: name.to_string(), position: to.map(Into::into), ..Default::default() };
     let confirmed = client.advance_slot(request).await?.confirmed;
     let is_past = to.zip(confirmed).is_some_and(|(to, confirmed)| confirmed.lsn > to.lsn.get());
     let remark = if is_past { " already; a slot never moves back" } else { "" };
     let text = format!("slot {name} is at {}{remark}\n", position_text(confirmed));
-    Ok((text, json!({ "name": name.as_str(), "confirmed": confirmed })))
+    Ok(Report::new(text, json!({ "name": name.as_str(), "confirmed": confirmed })))
 }
 
 fn kind_text(kind: v1::SlotKind, is_temporary: bool) -> String {
@@ -124,26 +122,21 @@ fn table(slots: &[v1::Slot]) -> String {
     if slots.is_empty() {
         return "no slots\n".to_owned();
     }
-    let mut grid = Grid::new(&["SLOT", "KIND", "KEYS", "CONFIRMED", "WAL", ">RETAINED", ">SAFE", "CONSUMER"]);
+
+    let size =
+        |slot: &v1::Slot, bytes| value_or_dash((slot.wal_status() != v1::WalStatus::Lost).then(|| bytes_text(bytes)));
+    let table = Table::of(slots)
+        .text("SLOT", |slot| &slot.name)
+        .text("KIND", |slot| kind_text(slot.kind(), slot.temporary))
+        .text("KEYS", |slot| ranges_cell(&slot.keys))
+        .text("CONFIRMED", |slot| position_text(slot.confirmed))
+        .text("WAL", |slot| slot.wal_status())
+        .number("RETAINED", |slot| size(slot, slot.retained_bytes))
+        .number("SAFE", |slot| size(slot, slot.safe_wal_bytes))
+        .text("CONSUMER", consumer_text);
+
     let mut remarks = String::new();
     for slot in slots {
-        let is_lost = slot.wal_status() == v1::WalStatus::Lost;
-        let size = |bytes| if is_lost { "-".to_owned() } else { bytes_text(bytes) };
-        let consumer = match slot.idle.and_then(convert::duration) {
-            _ if slot.active => slot.active_by.clone(),
-            Some(idle) => format!("none for {}", duration_text(idle)),
-            None => "none".to_owned(),
-        };
-        grid.row(vec![
-            slot.name.clone(),
-            kind_text(slot.kind(), slot.temporary),
-            ranges_cell(&slot.keys),
-            position_text(slot.confirmed),
-            slot.wal_status().to_string(),
-            size(slot.retained_bytes),
-            size(slot.safe_wal_bytes),
-            consumer,
-        ]);
         if let Some(cause) = cause_of_loss(slot.invalidation_reason()) {
             let way = if slot.subscriber.is_empty() {
                 "can only be dropped"
@@ -153,7 +146,15 @@ fn table(slots: &[v1::Slot]) -> String {
             remarks += &format!("\nslot {} is lost, and {way}: {cause}", one_line(&slot.name));
         }
     }
-    format!("{}{remarks}{}", grid.render(), if remarks.is_empty() { "" } else { "\n" })
+    format!("{}{remarks}{}", table.render(), if remarks.is_empty() { "" } else { "\n" })
+}
+
+fn consumer_text(slot: &v1::Slot) -> String {
+    match slot.idle.and_then(convert::duration) {
+        _ if slot.active => slot.active_by.clone(),
+        Some(idle) => format!("none for {}", duration_text(idle)),
+        None => "none".to_owned(),
+    }
 }
 
 fn cause_of_loss(reason: v1::InvalidationReason) -> Option<&'static str> {

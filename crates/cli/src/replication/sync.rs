@@ -6,9 +6,9 @@ use understudy_api::{convert, v1};
 use understudy_client::Client;
 use understudy_types::RequestId;
 
-use crate::args::{Output, parse_request_id};
+use crate::args::parse_request_id;
 use crate::exit::Exit;
-use crate::output::{Grid, bytes_text, lsn_text, millis_text, or_dash, print, print_json, value_or_dash};
+use crate::output::{Report, Table, bytes_text, lsn_text, millis_text, or_dash, value_or_dash};
 use crate::replication::standbys::{has_reported, state_text};
 
 #[derive(Debug, Args)]
@@ -38,31 +38,23 @@ pub enum SyncCommand {
 }
 
 /// Runs the subcommand; without one, shows the sync list.
-pub async fn run(client: &Client, output: Output, args: SyncArgs) -> anyhow::Result<Exit> {
+pub async fn run(client: &Client, args: SyncArgs) -> anyhow::Result<Report> {
     match args.command {
-        None => list(client, output).await,
-        Some(SyncCommand::Waiting { limit }) => waiting(client, output, limit).await,
+        None => list(client).await,
+        Some(SyncCommand::Waiting { limit }) => waiting(client, limit).await,
         Some(SyncCommand::Cancel { request_id, .. }) => {
             let cancelled = client.cancel_waiting(request_id).await?;
-            match output {
-                Output::Table => {
-                    print(&format!("cancelled waits: {cancelled} (the outcome of these commits is unknown)\n"))?
-                }
-                Output::Json => print_json(&json!({ "cancelled": cancelled }))?,
-            }
+            let text = format!("cancelled waits: {cancelled} (the outcome of these commits is unknown)\n");
             // The given commit was not waiting.
-            Ok(if cancelled == 0 && request_id.is_some() { Exit::Negative } else { Exit::Done })
+            let exit = if cancelled == 0 && request_id.is_some() { Exit::Negative } else { Exit::Done };
+            Ok(Report::new(text, json!({ "cancelled": cancelled })).exit(exit))
         }
     }
 }
 
-async fn list(client: &Client, output: Output) -> anyhow::Result<Exit> {
+async fn list(client: &Client) -> anyhow::Result<Report> {
     let replication = client.replication().await?;
-    match output {
-        Output::Table => print(&list_text(&replication))?,
-        Output::Json => print_json(&replication)?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(list_text(&replication), &replication))
 }
 
 fn list_text(replication: &v1::ReplicationResponse) -> String {
@@ -82,21 +74,17 @@ fn list_text(replication: &v1::ReplicationResponse) -> String {
         out.push_str(&format!("{name:<10}{value}\n"));
     }
     if !replication.standbys.is_empty() {
-        let mut grid = Grid::new(&["STANDBY", "SYNC", ">PRIORITY", "STATE", "WRITE", "FLUSH", "APPLY"]);
-        for standby in &replication.standbys {
-            let at = |lsn: u64| if has_reported(standby) { lsn_text(lsn) } else { "-".to_owned() };
-            grid.row(vec![
-                standby.name.clone(),
-                standby.sync_state().to_string(),
-                standby.sync_priority.to_string(),
-                state_text(standby),
-                at(standby.write_lsn),
-                at(standby.flush_lsn),
-                at(standby.apply_lsn),
-            ]);
-        }
+        let at = |standby: &v1::StandbyStatus, lsn: u64| value_or_dash(has_reported(standby).then(|| lsn_text(lsn)));
+        let table = Table::of(&replication.standbys)
+            .text("STANDBY", |standby| &standby.name)
+            .text("SYNC", |standby| standby.sync_state())
+            .number("PRIORITY", |standby| standby.sync_priority)
+            .text("STATE", state_text)
+            .text("WRITE", |standby| at(standby, standby.write_lsn))
+            .text("FLUSH", |standby| at(standby, standby.flush_lsn))
+            .text("APPLY", |standby| at(standby, standby.apply_lsn));
         out.push('\n');
-        out.push_str(&grid.render());
+        out.push_str(&table.render());
     }
     if !replication.sync_waits.is_empty() {
         out.push('\n');
@@ -107,13 +95,9 @@ fn list_text(replication: &v1::ReplicationResponse) -> String {
     out
 }
 
-async fn waiting(client: &Client, output: Output, limit: u32) -> anyhow::Result<Exit> {
+async fn waiting(client: &Client, limit: u32) -> anyhow::Result<Report> {
     let waiting = client.waiting(limit).await?;
-    match output {
-        Output::Table => print(&waiting_text(&waiting))?,
-        Output::Json => print_json(&waiting)?,
-    }
-    Ok(Exit::Done)
+    Ok(Report::new(waiting_text(&waiting), &waiting))
 }
 
 fn waiting_text(waiting: &v1::WaitingResponse) -> String {
@@ -128,16 +112,14 @@ fn waiting_text(waiting: &v1::WaitingResponse) -> String {
     if waiting.total == 0 {
         return format!("no commits are waiting on {}\n", waiting.answered_by);
     }
-    let mut grid = Grid::new(&["POSITION", "LEVEL", ">WAITED", "REQUEST ID", "WAITS FOR"]);
-    for commit in &waiting.commits {
-        grid.row(vec![
-            format!("{}@{}", lsn_text(commit.lsn), commit.timeline),
-            commit.level().to_string(),
-            value_or_dash(commit.waited.and_then(convert::duration).map(millis_text)),
-            or_dash(&commit.request_id),
-            commit.why.clone(),
-        ]);
-    }
+
+    let table = Table::of(&waiting.commits)
+        .text("POSITION", |commit| format!("{}@{}", lsn_text(commit.lsn), commit.timeline))
+        .text("LEVEL", |commit| commit.level())
+        .number("WAITED", |commit| value_or_dash(commit.waited.and_then(convert::duration).map(millis_text)))
+        .text("REQUEST ID", |commit| or_dash(&commit.request_id))
+        .text("WAITS FOR", |commit| &commit.why);
+
     let shown = waiting.commits.len() as u64;
     let more = if shown < waiting.total { format!(" ({shown} shown)") } else { String::new() };
     format!(
@@ -145,7 +127,7 @@ fn waiting_text(waiting: &v1::WaitingResponse) -> String {
         waiting.total,
         waiting.answered_by,
         value_or_dash(waiting.oldest_waiting.and_then(convert::duration).map(millis_text)),
-        grid.render()
+        table.render()
     )
 }
 

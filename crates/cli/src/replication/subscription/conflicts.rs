@@ -6,10 +6,10 @@ use understudy_api::v1;
 use understudy_client::Client;
 
 use crate::data::kv::{KEY_CHARS_MAX, VALUE_CHARS_MAX};
-use crate::output::{Grid, insert_bytes, quoted_value, value_or_dash};
+use crate::output::{Report, Table, insert_bytes, quoted_value, value_or_dash};
 
-/// The newest conflicts, as text and as JSON.
-pub(super) async fn list(client: &Client, name: String, limit: usize) -> anyhow::Result<(String, Value)> {
+/// Lists the newest conflicts.
+pub(super) async fn list(client: &Client, name: String, limit: usize) -> anyhow::Result<Report> {
     let mut page = client.list_conflicts(v1::ListConflictsRequest { name: name.clone(), before: 0 }).await?;
     let (total, mut conflicts) = (page.total, std::mem::take(&mut page.conflicts));
     while page.next != 0 && conflicts.len() < limit {
@@ -18,7 +18,15 @@ pub(super) async fn list(client: &Client, name: String, limit: usize) -> anyhow:
     }
     conflicts.truncate(limit);
     let json = json!({ "total": total, "conflicts": conflicts.iter().map(conflict_json).collect::<Value>() });
-    Ok((table(&conflicts, total, &client.system_id().await?.to_string()), json))
+    Ok(Report::new(table(&conflicts, total, &client.system_id().await?.to_string()), json))
+}
+
+/// One of the two writes of a conflict.
+struct Row<'a> {
+    /// Only the first row of a conflict names it.
+    conflict: Option<&'a v1::Conflict>,
+    outcome: &'static str,
+    write: &'a v1::ConflictWrite,
 }
 
 /// `here` is the system id of this cluster.
@@ -26,21 +34,31 @@ fn table(conflicts: &[v1::Conflict], total: u64, here: &str) -> String {
     if total == 0 {
         return "no conflicts\n".to_owned();
     }
-    let mut grid = Grid::new(&[">CONFLICT", "KEY", "WRITE", "CLUSTER", "TIME", "VALUE"]);
+
+    let mut rows = Vec::new();
     for conflict in conflicts {
-        let mut head = [conflict.number.to_string(), format!("\"{}\"", escape(&conflict.key, KEY_CHARS_MAX))];
+        let mut unnamed = Some(conflict);
         for (outcome, write) in [("won", &conflict.winner), ("lost", &conflict.loser)] {
-            let Some(write) = write else { continue };
-            let [number, key] = std::mem::take(&mut head);
-            let origin = if write.origin == here { "this one" } else { &write.origin };
-            let value = write.value.as_ref().map(|value| quoted_value(value, VALUE_CHARS_MAX));
-            let value = value.unwrap_or_else(|| "deleted".to_owned());
-            grid.row(vec![number, key, outcome.to_owned(), origin.to_owned(), value_or_dash(write.time), value]);
+            if let Some(write) = write {
+                rows.push(Row { conflict: unnamed.take(), outcome, write });
+            }
         }
     }
+
+    let key = |conflict: &v1::Conflict| format!("\"{}\"", escape(&conflict.key, KEY_CHARS_MAX));
+    let value = |value: &[u8]| quoted_value(value, VALUE_CHARS_MAX);
+    let table = Table::of(&rows)
+        .number("CONFLICT", |row| row.conflict.map_or_else(String::new, |conflict| conflict.number.to_string()))
+        .text("KEY", |row| row.conflict.map_or_else(String::new, key))
+        .text("WRITE", |row| row.outcome)
+        .text("CLUSTER", |row| if row.write.origin == here { "this one" } else { &row.write.origin })
+        .text("TIME", |row| value_or_dash(row.write.time))
+        .text("VALUE", |row| row.write.value.as_deref().map_or_else(|| "deleted".to_owned(), value))
+        .render();
+
     match conflicts.len() as u64 {
-        shown if shown < total => format!("{}\nthese are the newest {shown} of {total} conflicts\n", grid.render()),
-        _ => grid.render(),
+        shown if shown < total => format!("{table}\nthese are the newest {shown} of {total} conflicts\n"),
+        _ => table,
     }
 }
 
