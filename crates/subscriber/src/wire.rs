@@ -43,6 +43,9 @@ pub fn subscription(
         (State::Stopped(_) | State::Restored, _) => (v1::SubscriptionState::Stopped, ""),
     };
     let applied = later(live.applied, progress.cursor.position);
+    // A first copy can be complete before the stream of commits has had a message.
+    let received = live.received.or(live.newest.and(is_copied(&progress.cursor).then_some(applied)));
+
     let Connection { endpoints, user, password_file, tls, tls_ca_file, tls_cert_file, tls_key_file } =
         subscription.connection.clone();
     let source =
@@ -56,7 +59,7 @@ pub fn subscription(
         slot: subscription.slot.to_string(),
         keys: Vec::new(),
         applied: Some(applied.into()),
-        received: live.received.map(|received| later(Some(received), applied).into()),
+        received: received.map(|received| later(Some(received), applied).into()),
         newest: live.newest.map(|newest| later(Some(newest), applied).into()),
         lag_bytes: live.newest.map_or(0, |newest| newest.lsn.saturating_since(applied.lsn)),
         staleness: live.caught_up_at.map(|instant| convert::duration_message(instant.elapsed())),
