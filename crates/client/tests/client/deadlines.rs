@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::time::{self, timeout};
-use understudy_client::{Client, ClientError, Commit, Options, Scan, TransactOptions};
+use understudy_client::{Client, ClientError, Commit, Options, Scan, TransactOptions, Txn};
 use understudy_types::WatchExt;
 
 use crate::fake::{Cluster, Step};
@@ -186,4 +186,31 @@ async fn a_scan_completes_a_count_that_outlasts_its_deadline() {
     assert_eq!(call.as_mut().now_or_never(), None);
     skip(DEADLINE).await;
     assert_eq!(call.await.unwrap().count, 2);
+}
+
+#[tokio::test]
+async fn a_step_of_a_batch_job_is_repeated_only_while_the_primary_makes_progress() {
+    for is_busy in [false, true] {
+        let (cluster, client) = start(1).await;
+        cluster.set_busy(is_busy);
+        cluster.script(0, [Step::Hang]);
+        let mut call = pin!(client.bulk_txn(Txn::new().then(understudy_client::Step::increment("k", 1))));
+        run_until(call.as_mut(), cluster.commit_requests().wait_for(|count| *count == 1)).await;
+
+        // The call looks at the primary halfway. These answers come after that one, on the same connection.
+        skip(DEADLINE / 2).await;
+        for _ in 0..3 {
+            run_until(call.as_mut(), client.status()).await;
+        }
+        skip(DEADLINE / 2).await;
+
+        let outcome = call.await;
+        let ids = cluster.commits_at(0);
+        if is_busy {
+            outcome.expect("the second attempt");
+            assert_eq!(ids, [ids[0].clone(), ids[0].clone()]);
+        } else {
+            assert!(matches!(outcome, Err(ClientError::Unknown { .. })), "{outcome:?}");
+        }
+    }
 }

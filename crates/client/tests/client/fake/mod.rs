@@ -63,6 +63,8 @@ struct World {
     slot: slots::Slot,
     /// The nodes know nothing that came with cluster version 8.
     is_old: bool,
+    /// Each status shows a later position, as if other clients were writing.
+    is_busy: bool,
     site: sites::Site,
     scripted: script::Scripted,
 }
@@ -344,6 +346,10 @@ impl Cluster {
     /// From now on the nodes know nothing that came with cluster version 8.
     pub fn run_old_servers(&self) {
         self.lock().is_old = true;
+    }
+
+    pub fn set_busy(&self, is_busy: bool) {
+        self.lock().is_busy = is_busy;
     }
 
     /// The number of commits that took effect.
@@ -781,6 +787,7 @@ impl cluster_server::Cluster for Node {
                 (false, false, false) => MemberState::Streaming,
             }
             .into(),
+            apply_lsn: if world.is_busy { world.nodes[self.me].status_requests as u64 } else { 0 },
             ..v1::MemberStatus::default()
         };
         let foreign = world.nodes[self.me].foreign;
