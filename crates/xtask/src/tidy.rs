@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`edges`] | dependencies between crates are those of `docs/internals/architecture.md`; some libraries are restricted |
 //! | [`required`] | the libraries on which the product is built are in the binary, and not only in tests |
-//! | [`sizes`] | a source file has at most 600 lines without its tests; there is a warning above 400 |
+//! | [`sizes`] | a source file has at most 600 lines without its tests |
 //! | [`links`] | every relative link in the documentation leads to an existing file, every `#anchor` to a heading |
 //! | [`invariants`] | every `INV-...` of `docs/internals/invariants.md` occurs in code and in a test; no other id is used |
 //! | [`data_dir`] | the names of a data directory come from one file |
@@ -35,17 +35,11 @@ use crate::{cargo, mutants};
 pub struct Findings {
     /// Violations of a rule.
     pub errors: Vec<String>,
-    /// Cases that are close to a violation.
-    pub warnings: Vec<String>,
 }
 
 impl Findings {
     pub fn error(&mut self, text: impl Into<String>) {
         self.errors.push(text.into());
-    }
-
-    fn warning(&mut self, text: impl Into<String>) {
-        self.warnings.push(text.into());
     }
 }
 
@@ -65,13 +59,10 @@ pub fn run(root: &Path) -> Result<ExitCode> {
     data_dir::check(&sources, &mut findings);
     words::check(&sources, &mut findings);
     mutants::check(root, &mut findings)?;
-    for warning in &findings.warnings {
-        eprintln!("tidy: warning: {warning}");
-    }
+
     for error in &findings.errors {
         eprintln!("tidy: error: {error}");
     }
-    let (errors, warnings) = (findings.errors.len(), findings.warnings.len());
-    eprintln!("tidy: {} files, {errors} errors, {warnings} warnings", sources.len());
+    eprintln!("tidy: {} files, {} errors", sources.len(), findings.errors.len());
     Ok(if findings.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
