@@ -292,3 +292,26 @@ fn refused(message: impl Into<String>) -> RpcError {
 fn failed(error: impl std::error::Error) -> RpcError {
     refused(understudy_types::text::with_causes(&error))
 }
+
+#[cfg(test)]
+mod tests {
+    use understudy_member::view::denial;
+    use understudy_rules::access::Denied;
+
+    use super::*;
+
+    #[test]
+    fn a_user_without_a_grant_for_a_range_is_told_to_select_less() {
+        let denied = Denied::Keys { user: "app".parse().unwrap(), what: "read \"a; b\"".to_owned() };
+        let message = |keys: KeyRange| advise(denial("an undo", &denied), &keys).message;
+
+        assert_eq!(
+            message(KeyRange::default()),
+            "an undo is refused: user app may not read \"a; b\"; select only the user's own keys with --prefix, or ask an admin"
+        );
+        assert_eq!(
+            message(KeyRange { start: "a".into(), end: Some("a\0".into()) }),
+            "an undo is refused: user app may not read \"a; b\"; an admin can grant that to one of the user's roles"
+        );
+    }
+}

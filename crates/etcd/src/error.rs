@@ -195,4 +195,24 @@ mod tests {
         }
         assert!(EtcdError::RequestTooLarge.is(&refusal(VALUE_BYTES_MAX)));
     }
+
+    #[test]
+    fn the_advice_for_native_clients_is_replaced() {
+        let locked = RpcError::key_locked(b"a; b", &"t1".parse().unwrap());
+        let expired = RpcError::scan_expired(std::time::Duration::from_secs(1));
+        let cases = [
+            (
+                locked,
+                "not written: the prepared transaction \"t1\" locks key \"a; b\"; try again later, or end it with \
+                 `understudy prepared`",
+            ),
+            (expired, "the scan has ended, because the client read nothing for 1000 ms; read the range again"),
+        ];
+
+        for (error, expected) in cases {
+            let of_old_primary = RpcError::new(error.reason, error.message.clone());
+            assert_eq!(translate(of_old_primary).message(), expected);
+            assert_eq!(translate(error).message(), expected);
+        }
+    }
 }

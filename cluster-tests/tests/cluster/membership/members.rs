@@ -195,7 +195,8 @@ async fn lose_the_last_commit(cluster: &mut Cluster) -> Result<(String, &'static
     let output = Command::new(server_binary()?).args(arguments).output().await?;
     let warning = String::from_utf8(output.stderr)?;
     ensure!(output.status.success() && warning.contains("warning: acknowledged commits may be lost"), "{warning}");
-    ensure!(warning.contains("have WAL up to ") && !warning.contains("nothing was changed"), "{warning}");
+    ensure!(warning.contains("may be lost: no node can be promoted to timeline "), "{warning}");
+    ensure!(warning.contains("have WAL up to ") && !warning.contains("--allow-data-loss"), "{warning}");
     let history = at(cluster, &["history"]).await?;
     ensure!(history.contains("an operator accepted the loss of commits after"), "{history}");
     Ok((primary, standby))

@@ -235,3 +235,26 @@ fn nothing_is_said_about_the_settings_of_a_node_that_waits() {
     let status = v1::StatusResponse { not_writable_reason: "it waits".to_owned(), ..Default::default() };
     assert_eq!(only_finding(&[&status]).problem, "the cluster accepts no writes: it waits");
 }
+
+fn with_archive(mut status: v1::StatusResponse, place: &str, error: &str) -> v1::StatusResponse {
+    status.archive = Some(v1::ArchiveStatus { place: place.to_owned(), error: error.to_owned(), ..Default::default() });
+    status
+}
+
+#[test]
+fn a_forbidden_command_is_reported_once() {
+    let forbidden = "archive_command is not run, because allow_shell_commands is false: set archive_url instead";
+    let status = with_archive(with_task("a", "shell_commands", forbidden), "archive_command", forbidden);
+    assert_eq!(only_finding(&[&status]).problem, format!("on a, {forbidden}"));
+}
+
+#[test]
+fn an_unreadable_manifest_is_reported_once() {
+    let why = "backups/1.json is damaged: it is empty";
+    let status = with_task("a", "repository", &format!("old backups cannot be removed: {why}"));
+    let status = with_archive(status, "s3://bucket", "");
+    let list = v1::ListBackupsResponse { unreadable: vec![why.to_owned()], ..Default::default() };
+
+    let problems: Vec<String> = examined(&[&status], Ok(list)).into_iter().map(|finding| finding.problem).collect();
+    assert_eq!(problems, [why]);
+}

@@ -113,4 +113,22 @@ mod tests {
             assert_eq!(shown, kept);
         }
     }
+
+    #[test]
+    fn the_command_of_an_old_server_is_hidden_also_just_after_a_change_of_the_place() {
+        let hidden = "archive_command fails or hangs (only an admin sees its output)";
+        let forbidden = "archive_command is not run, because allow_shell_commands is false: set archive_url instead";
+        let command = "archive_command upload -p hunter2 %p";
+        let cases = [
+            (status(command, ""), status("archive_command", "")),
+            (status(command, "cannot write archived.history: hunter2"), status("archive_command", hidden)),
+            (status(command, forbidden), status("archive_command", forbidden)),
+            (status("s3://bucket", "archive_command failed for 1: hunter2"), status("s3://bucket", hidden)),
+        ];
+
+        for (mut shown, expected) in cases {
+            hide_commands(&mut shown);
+            assert_eq!(shown, expected);
+        }
+    }
 }
