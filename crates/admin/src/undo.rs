@@ -276,10 +276,9 @@ fn read(keys: &KeyRange) -> KeyUse<'_> {
 }
 
 /// A user with grants for some keys needs a narrower selection, and no further grant.
-fn advise(mut error: RpcError, keys: &KeyRange) -> RpcError {
+fn advise(error: RpcError, keys: &KeyRange) -> RpcError {
     if error.reason == Reason::PermissionDenied && keys.as_single().is_none() {
-        let cause = error.message.rsplit_once("; ").map_or(error.message.as_str(), |(cause, _)| cause);
-        error.message = format!("{cause}; select only the user's own keys with --prefix, or ask an admin");
+        return error.with_advice("select only the user's own keys with --prefix, or ask an admin");
     }
     error
 }

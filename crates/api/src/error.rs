@@ -5,6 +5,7 @@
 //! what to do. The reason and its metadata are sent as a `google.rpc.ErrorInfo` of domain [`DOMAIN`] in the status
 //! details. A test generates the table of all reasons in docs/guide/grpc.md.
 
+mod parts;
 mod reason;
 mod slots;
 mod status;
@@ -17,6 +18,7 @@ use std::time::Duration;
 use understudy_types::limits::LimitError;
 use understudy_types::{Lsn, Position, RequestId, TimelineId};
 
+pub use self::parts::{ADVICE, CAUSE, KIND};
 pub use self::reason::{Reason, UnknownWhy};
 pub use self::txn::RESULTS_EXPIRED;
 use crate::convert::escape;
@@ -162,8 +164,8 @@ impl RpcError {
 
     /// `what` has `found` of a unit (`bytes`, `operations`), more than the allowed `limit`.
     pub fn limit_exceeded(what: &str, found: impl fmt::Display, limit: impl fmt::Display, unit: &str) -> Self {
-        let message = format!("{what} has {found} {unit}, the limit is {limit}; make it smaller, or split it");
-        Self::new(Reason::LimitExceeded, message).with("limit", limit)
+        let problem = format!("{what} has {found} {unit}, the limit is {limit}");
+        Self::advised(Reason::LimitExceeded, problem, "make it smaller, or split it").with("limit", limit)
     }
 
     /// `message` names the invalid value, and the valid ones.
@@ -311,12 +313,9 @@ impl RpcError {
 
     /// The client read nothing from a scan for `idle`.
     pub fn scan_expired(idle: Duration) -> Self {
-        let message = format!(
-            "the scan has ended, because the client read nothing for {} ms; continue after the last received key, with \
-             consistency \"at\" and the position of this scan",
-            idle.as_millis()
-        );
-        Self::new(Reason::ScanExpired, message)
+        let problem = format!("the scan has ended, because the client read nothing for {} ms", idle.as_millis());
+        let advice = "continue after the last received key, with consistency \"at\" and the position of this scan";
+        Self::advised(Reason::ScanExpired, problem, advice)
     }
 
     /// Adds the position that the error is about.

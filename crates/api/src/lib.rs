@@ -8,6 +8,8 @@ pub mod convert;
 mod diagnostics;
 pub mod error;
 pub mod forwarding;
+#[doc(hidden)]
+pub mod old_texts;
 pub mod pipeline;
 pub mod status;
 

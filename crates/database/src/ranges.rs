@@ -110,8 +110,9 @@ impl Database {
     pub fn check_range_bytes(&self, bytes: usize) -> Result<(), RpcError> {
         let max = self.range_bytes_max;
         if bytes > max {
-            let why = format!("the answer has more than {max} bytes; read it in pages, or raise the setting memory");
-            return Err(RpcError::new(Reason::LimitExceeded, why).with("setting", "memory"));
+            let problem = format!("the answer has more than {max} bytes");
+            let advice = "read it in pages, or raise the setting memory";
+            return Err(RpcError::advised(Reason::LimitExceeded, problem, advice).with("setting", "memory"));
         }
         Ok(())
     }

@@ -93,10 +93,10 @@ pub fn refused(what: &str, instead: &str) -> Status {
 /// The status that etcd would send in the same situation.
 pub fn translate(error: RpcError) -> Status {
     if error.reason == Reason::KeyLocked {
-        return with_advice(error, "try again later, or end it with `understudy prepared`");
+        return error.with_advice("try again later, or end it with `understudy prepared`").into();
     }
     if error.reason == Reason::ScanExpired {
-        return with_advice(error, "read the range again");
+        return error.with_advice("read the range again").into();
     }
     counterpart(&error).map_or_else(|| error.into(), Status::from)
 }
@@ -108,13 +108,7 @@ pub fn translate_for_range_deletion(error: RpcError) -> Status {
     if error.reason != Reason::LimitExceeded || is_about_request {
         return translate(error);
     }
-    with_advice(error, "delete smaller ranges, or use Understudy's `delete --prefix`, which uses several commits")
-}
-
-/// Replaces the advice for native clients, with which a message ends.
-fn with_advice(error: RpcError, advice: &str) -> Status {
-    let problem = error.message.rsplit_once("; ").map_or(&error.message[..], |(problem, _)| problem);
-    RpcError { message: format!("{problem}; {advice}"), ..error }.into()
+    error.with_advice("delete smaller ranges, or use Understudy's `delete --prefix`, which uses several commits").into()
 }
 
 /// [`translate`] for an error that is a status already, such as the answer of the primary. Any other status stays as it is.

@@ -58,9 +58,7 @@ pub use service::{Identify, MeshService};
 
 /// The time between two beats when nothing happens.
 pub const BEAT_INTERVAL: Duration = Duration::from_millis(BEAT_MS);
-/// Part of the answer to a node that is not a member any more. Released servers look for this text, so it must not change.
-const REMOVED: &str = "was removed from the cluster, or replaced";
-/// The header that marks that answer. Servers before 0.4.0 do not send it.
+/// The header that marks the answer to a node that is not a member any more. Servers before 0.4.0 do not send it.
 const REMOVED_HEADER: &str = "understudy-removed";
 /// The header of that answer which names the cluster of the answering node, if it was recovered from that of the sender.
 const SUCCESSOR_HEADER: &str = "understudy-successor";

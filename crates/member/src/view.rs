@@ -97,7 +97,12 @@ impl RecoveryState {
 
 pub fn denial(operation: &str, denied: &Denied) -> RpcError {
     let reason = if denied.is_unauthenticated() { Reason::Unauthenticated } else { Reason::PermissionDenied };
-    RpcError::new(reason, format!("{operation} is refused: {denied}"))
+    let problem = format!("{operation} is refused: {}", denied.without_advice());
+
+    match denied.advice() {
+        Some(advice) => RpcError::advised(reason, problem, advice),
+        None => RpcError::new(reason, problem),
+    }
 }
 
 /// Returns when `caller` no longer has what a stream needs. A token that expires meanwhile does not end the stream.

@@ -12,12 +12,6 @@
 
 use understudy_types::{Lsn, NodeId, SystemId, TimelineId};
 
-/// Part of the refusal of a standby that is not a member as far as the upstream knows.
-///
-/// This happens in a normal start too, because the upstream does not know its members at first. The standby recognizes
-/// the refusal by this text and logs it as a start that is still in progress.
-pub(crate) const NOT_IN_MEMBER_LIST: &str = "is not in the member list of the upstream";
-
 /// Why an upstream does not stream to a standby.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
@@ -114,6 +108,9 @@ pub enum Failure {
     /// There is no connection, or the upstream refused the standby.
     #[error("cannot stream from the upstream: {reason}")]
     Connect { reason: String },
+    /// The upstream does not know the standby as a member. This happens in a normal start too, before the upstream knows any.
+    #[error("cannot stream from the upstream: {reason}")]
+    NotAMember { reason: String },
     #[error("the stream from the upstream broke: {reason}")]
     Broken { reason: String },
     /// The upstream died, or the connection was cut.

@@ -14,7 +14,7 @@ use understudy_rules::health::observation::StreamState;
 use understudy_types::{Lsn, TimelineHistory, WatchExt, WatchReceiverExt};
 
 use crate::activity::Activity;
-use crate::error::NOT_IN_MEMBER_LIST;
+use crate::error::Failure;
 use crate::link::{Link, StreamConfig};
 use crate::log::LogSink;
 use crate::receiver::ReceiverTiming;
@@ -90,7 +90,7 @@ pub async fn follow<L: LogSink>(
             link.set_history(known);
         }
         let new = status_of(&link);
-        problem_log.update(new.problem.as_deref(), &upstream_address);
+        problem_log.update(new.problem.as_deref(), link.receiver.failure(), &upstream_address);
         if std::mem::replace(&mut state, new.state) != new.state {
             tracing::info!(upstream = %upstream_address, state = state.as_str(), end = %new.upstream_end, "stream state changed");
         }
@@ -126,7 +126,7 @@ struct ProblemLog {
 }
 
 impl ProblemLog {
-    fn update(&mut self, problem: Option<&str>, upstream: &str) {
+    fn update(&mut self, problem: Option<&str>, failure: Option<&Failure>, upstream: &str) {
         let Some(problem) = problem else {
             *self = Self::default();
             return;
@@ -137,7 +137,7 @@ impl ProblemLog {
         }
         if lasts {
             tracing::warn!(%upstream, problem, "still no stream from the upstream; retrying");
-        } else if problem.contains(NOT_IN_MEMBER_LIST) {
+        } else if matches!(failure, Some(Failure::NotAMember { .. })) {
             tracing::info!(%upstream, "the primary does not know this node yet, it may still be starting; retrying");
         } else {
             tracing::info!(%upstream, problem, "no stream from the upstream yet; retrying");

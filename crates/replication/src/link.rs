@@ -24,9 +24,11 @@ use understudy_types::{Lsn, Position, TimelineHistory, WatchReceiverExt};
 use crate::MESSAGE_BYTES_MAX;
 use crate::activity::{Activity, note_time};
 use crate::apply_pace::ApplyPace;
+use crate::error::Failure;
 use crate::log::{LogError, LogSink};
 use crate::message::{FromStandby, FromUpstream, Start};
 use crate::receiver::{Action, ReceiverConfig, ReceiverTiming, WalReceiver};
+use crate::serve::is_not_a_member;
 use crate::waits::{changed, elapsed_ms, next_poll, wait_until};
 
 /// Messages that wait for the connection. An acknowledgement is created only when there is room for it.
@@ -290,12 +292,14 @@ impl<L: LogSink> Link<L> {
                 self.inbound = Some(inbound);
                 self.receiver.handle_connected(now_ms);
             }
-            Err(NotOpened::Unreachable(reason)) => self.receiver.handle_connect_failed(reason, now_ms),
+            Err(NotOpened::Unreachable(reason)) => {
+                self.receiver.handle_connect_failed(Failure::Connect { reason }, now_ms)
+            }
             Err(NotOpened::Refused(status)) => match gone_segment(&status) {
                 Some(segment) => {
                     self.receiver.handle_wal_gone(segment, status.message().to_owned(), now_ms);
                 }
-                None => self.receiver.handle_connect_failed(describe(&status), now_ms),
+                None => self.receiver.handle_connect_failed(failure_of(&status), now_ms),
             },
         }
     }
@@ -372,6 +376,11 @@ fn gone_segment(status: &tonic::Status) -> Option<String> {
     let gone = |error: &RpcError| matches!(error.reason, Reason::WalRemoved | Reason::WalDamaged);
     let error = RpcError::from_status(status).filter(gone)?;
     Some(error.get("segment").unwrap_or_default().to_owned())
+}
+
+fn failure_of(refusal: &tonic::Status) -> Failure {
+    let reason = describe(refusal);
+    if is_not_a_member(refusal) { Failure::NotAMember { reason } } else { Failure::Connect { reason } }
 }
 
 fn tuning(timing: &ReceiverTiming) -> Tuning {

@@ -238,9 +238,9 @@ impl WalReceiver {
     }
 
     /// The stream could not be opened.
-    pub fn handle_connect_failed(&mut self, reason: String, now_ms: u64) {
+    pub fn handle_connect_failed(&mut self, failure: Failure, now_ms: u64) {
         if self.phase == Phase::Connecting {
-            self.fail(Failure::Connect { reason }, now_ms);
+            self.fail(failure, now_ms);
         }
     }
 

@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 use understudy_api::error::RpcError;
 use understudy_api::internal;
 use understudy_api::internal::replication_server::ReplicationServer;
+use understudy_api::old_texts;
 use understudy_net::listen::Remote;
 use understudy_net::slots::{SenderSlot, SenderSlots};
 use understudy_net::speaker::Speaker;
@@ -27,7 +28,7 @@ use understudy_types::{Lsn, NodeId, TimelineHistory, WatchExt, WatchReceiverExt}
 use understudy_wal::Decoder;
 
 use crate::MESSAGE_BYTES_MAX;
-use crate::error::{NOT_IN_MEMBER_LIST, Refusal};
+use crate::error::Refusal;
 use crate::hooks::{Source, StandbyInfo, UpstreamHooks};
 use crate::message::{FromStandby, Start};
 use crate::sender::{Upstream, WalSender};
@@ -173,8 +174,19 @@ impl<H: UpstreamHooks> ReplicationService<H> {
     }
 }
 
+/// The header that marks [`not_a_member`]. Servers before 0.5.0 do not send it.
+const NOT_A_MEMBER_HEADER: &str = "understudy-not-a-member";
+
 pub(crate) fn not_a_member(node: NodeId) -> Status {
-    Status::failed_precondition(format!("node {node} {NOT_IN_MEMBER_LIST}; if this lasts, it was replaced or removed"))
+    let mut refusal = Status::failed_precondition(format!(
+        "node {node} is not in the member list of the upstream; if this lasts, it was replaced or removed"
+    ));
+    refusal.metadata_mut().insert(NOT_A_MEMBER_HEADER, node.get().into());
+    refusal
+}
+
+pub(crate) fn is_not_a_member(refusal: &Status) -> bool {
+    refusal.metadata().contains_key(NOT_A_MEMBER_HEADER) || old_texts::says_not_a_member(refusal.message())
 }
 
 #[tonic::async_trait]
@@ -284,5 +296,21 @@ fn end_for(source: &Source, history: &TimelineHistory, start: &Start, appended: 
     match start.fetch {
         Some(_) => history.position(source.wal.end()),
         None => appended,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_refusal_of_a_stranger_is_recognized_by_its_header_and_by_its_text() {
+        let refusal = not_a_member(NodeId::new(7));
+        let reworded = Status::with_metadata(refusal.code(), "other words", refusal.metadata().clone());
+        let without_header = Status::new(refusal.code(), refusal.message());
+
+        assert!(is_not_a_member(&reworded));
+        assert!(is_not_a_member(&without_header));
+        assert!(!is_not_a_member(&Status::failed_precondition("other words")));
     }
 }

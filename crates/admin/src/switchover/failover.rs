@@ -79,7 +79,7 @@ pub(crate) async fn fail_over(
         Ok(next) => (next.winner, false),
         Err(NoSuccessor::Blocked(blocked)) if blocked.safe_override => match next_primary(&view, requested, true) {
             Ok(next) if accepts_loss => (next.winner, true),
-            Ok(_) => return Err(RpcError::refused(FAILOVER, &format!("{blocked}; {}", possible_loss(&view)))),
+            Ok(_) => return Err(needs_consent(&format!("{blocked}; {}", possible_loss(&view)))),
             Err(why) if requested.is_some() => return Err(RpcError::refused(FAILOVER, &why.to_string())),
             Err(why) => {
                 return Err(RpcError::refused(
@@ -119,21 +119,36 @@ pub(crate) async fn fail_over(
     wait_for_primary(node, Goal { from, preferred: next, is_named: requested.is_some(), replaced }).await
 }
 
-/// What is known of the commits that a failover without the missing nodes loses. The CLI recognizes it by the flag in the advice.
-fn possible_loss(view: &NodeView) -> String {
+fn needs_consent(loss: &str) -> RpcError {
     let advice = "to go on without them and lose their commits permanently, add --allow-data-loss";
+    RpcError::data_loss(FAILOVER, loss, advice)
+}
+
+/// What is known of the commits that a failover without the missing nodes loses.
+fn possible_loss(view: &NodeView) -> String {
     let counted = view.health.all_running().filter(|(_, health)| !health.has_uncounted_wal());
     let reached = counted.map(|(_, health)| health.report.wal.end.lsn).max().unwrap_or_default();
     let last = view.cluster.primary().and_then(|last| Some((last.node, view.nodes.get(&last.node)?)));
     let Some((primary, seen)) = last.filter(|(_, seen)| seen.report.wal.end.lsn.is_valid()) else {
-        return format!(
-            "what the missing nodes have is unknown, and the nodes that are left have WAL up to {reached}; {advice}"
-        );
+        return format!("what the missing nodes have is unknown, and the nodes that are left have WAL up to {reached}");
     };
     format!(
-        "{} was last heard {} s ago with WAL up to {}, and the nodes that are left have WAL up to {reached}; {advice}",
+        "{} was last heard {} s ago with WAL up to {}, and the nodes that are left have WAL up to {reached}",
         view.cluster.name_of(primary),
         seen.heard_ms_ago / 1_000,
         seen.report.wal.end.lsn,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_api::old_texts;
+
+    use super::*;
+
+    #[test]
+    fn an_old_command_recognizes_the_refusal_that_needs_consent() {
+        let loss = "n1 is away; it has more WAL";
+        assert_eq!(old_texts::possible_loss(&needs_consent(loss)), Some(loss));
+    }
 }

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use tonic::Code;
 
-use super::Reason;
 use super::tests::samples;
+use super::{ADVICE, Reason};
 
 const BEGIN: &str = "<!-- begin errors -->\n";
 const END: &str = "<!-- end errors -->";
@@ -88,7 +88,9 @@ fn quoted(names: impl Iterator<Item = String>) -> Vec<String> {
 fn row(reason: Reason) -> String {
     let errors = || samples().into_iter().filter(|error| error.reason == reason);
     let codes = quoted(errors().map(|error| code_name(error.code()))).join(" or ");
-    let metadata = quoted(errors().flat_map(|error| error.metadata.into_keys())).join(", ");
+    // An error of any reason may have advice.
+    let keys = errors().flat_map(|error| error.metadata.into_keys()).filter(|key| key != ADVICE);
+    let metadata = quoted(keys).join(", ");
     let (meaning, next) = explanation(reason);
     let effect = if reason.may_have_taken_effect() { " **The request may have taken effect.**" } else { "" };
     let retry = if reason.is_retryable() { "yes," } else { "no;" };

@@ -17,11 +17,9 @@ impl RpcError {
 
     /// `why` is for programs, and `cause` says the same for people.
     pub fn slot_lost(name: &ReplicationName, why: &str, cause: &str) -> Self {
-        let message = format!(
-            "slot {name} is lost: {cause}; resync its subscription, or if it has none, drop it, create it again, and copy \
-             the data again"
-        );
-        Self::new(Reason::SlotLost, message).with("name", name).with("why", why)
+        let problem = format!("slot {name} is lost: {cause}");
+        let advice = "resync its subscription, or if it has none, drop it, create it again, and copy the data again";
+        Self::advised(Reason::SlotLost, problem, advice).with("name", name).with("why", why)
     }
 
     pub fn unknown_subscription(name: &ReplicationName) -> Self {

@@ -6,13 +6,13 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 use understudy_types::text::cut;
 
-use super::{DOMAIN, Reason, RpcError, UnknownWhy};
+use super::{CAUSE, DOMAIN, Reason, RpcError, UnknownWhy};
 use crate::v1;
 
 /// The maximum length of a message, in characters. Quoted input is truncated earlier; this limit catches the rest, for
 /// example messages of libraries.
 pub(super) const MESSAGE_CHARS_MAX: usize = 1_000;
-/// The maximum length of each metadata value, in characters.
+/// The maximum length of each metadata value, in characters. A cause may be as long as the message that contains it.
 pub(super) const FACT_CHARS_MAX: usize = 512;
 /// The metadata in which [`RpcError::relayed`] keeps an unknown reason and its code. Neither is sent as metadata.
 const RELAYED_REASON: &str = "relayed_reason";
@@ -93,7 +93,10 @@ impl RpcError {
 impl From<RpcError> for Status {
     fn from(mut error: RpcError) -> Status {
         let (code, reason) = error.take_code_and_reason();
-        let facts = error.metadata.into_iter().map(|(key, value)| (key, cut(&value, FACT_CHARS_MAX)));
+        let facts = error.metadata.into_iter().map(|(key, value)| {
+            let chars_max = if key == CAUSE { MESSAGE_CHARS_MAX } else { FACT_CHARS_MAX };
+            (key, cut(&value, chars_max))
+        });
         let metadata: HashMap<String, String> = facts.collect();
         Status::with_error_details(
             code,

@@ -34,10 +34,9 @@ impl RpcError {
 
     pub fn key_locked(key: &[u8], holder: &GlobalId) -> Self {
         let key = escape(key, KEY_CHARS_MAX);
-        let message = format!(
-            "not written: the prepared transaction \"{holder}\" locks key \"{key}\"; commit it or roll it back, or try again later"
-        );
-        Self::new(Reason::KeyLocked, message).with("key", key).with("global_id", holder)
+        let problem = format!("not written: the prepared transaction \"{holder}\" locks key \"{key}\"");
+        let advice = "commit it or roll it back, or try again later";
+        Self::advised(Reason::KeyLocked, problem, advice).with("key", key).with("global_id", holder)
     }
 
     pub fn global_id_in_use(id: &GlobalId) -> Self {

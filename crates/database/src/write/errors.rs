@@ -110,8 +110,8 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> RpcError {
     match refusal {
         Refusal::TooLarge(error) => (*error).into(),
         Refusal::TooMuch { max, .. } => {
-            let message = format!("{refusal}, and nothing was done; give its ranges a limit, or split it");
-            RpcError::new(Reason::LimitExceeded, message).with("limit", max)
+            let problem = format!("{refusal}, and nothing was done");
+            RpcError::advised(Reason::LimitExceeded, problem, "give its ranges a limit, or split it").with("limit", max)
         }
         Refusal::MissingKey { key } => {
             RpcError::precondition_failed(key, &describe(&Condition::Present), &describe_found(None))

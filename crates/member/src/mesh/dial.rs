@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use understudy_api::internal::mesh_client::MeshClient;
 use understudy_api::internal::mesh_message::Kind;
+use understudy_api::old_texts;
 use understudy_net::dial::describe;
 use understudy_net::{DialError, Tuning};
 use understudy_rules::fate::{Standing, Successor};
@@ -16,7 +17,7 @@ use understudy_types::{Backoff, NodeId, SystemId, WatchReceiverExt};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
 use super::strangers::{ADDRESS_HEADER, SENDER_HEADER};
-use super::{Link, MeshEvent, MeshHandles, REMOVED, REMOVED_HEADER, SUCCESSOR_HEADER};
+use super::{Link, MeshEvent, MeshHandles, REMOVED_HEADER, SUCCESSOR_HEADER};
 
 /// The pause after the first failed attempt. It is short because a process that ends still accepts connections for a
 /// moment, and only a refused connection shows that it has ended.
@@ -77,7 +78,7 @@ impl Dialer {
         let successor = status.metadata().get(SUCCESSOR_HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
         let Some(system_id) = successor.map(SystemId::new) else {
             let why = describe(status);
-            let is_removed = status.metadata().contains_key(REMOVED_HEADER) || why.contains(REMOVED);
+            let is_removed = status.metadata().contains_key(REMOVED_HEADER) || old_texts::says_removed(&why);
             return if is_removed { Link::Removed { why } } else { Link::Down { why } };
         };
 

@@ -18,7 +18,7 @@ use understudy_types::{NodeId, SystemId, WatchExt, WatchReceiverExt, command_for
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
 use super::strangers::{ADDRESS_HEADER, SENDER_HEADER};
-use super::{MeshEvent, MeshHandles, REMOVED, REMOVED_HEADER, Removed, SUCCESSOR_HEADER};
+use super::{MeshEvent, MeshHandles, REMOVED_HEADER, Removed, SUCCESSOR_HEADER};
 
 /// A stream is closed if its first beat, which identifies the peer, does not arrive within this time. The beat is small and
 /// follows the request at once, so distance does not matter.
@@ -48,7 +48,8 @@ fn check_not_removed(removed: &Removed, beat: &Beat) -> Result<(), Status> {
     }
 
     let mut refusal = Status::failed_precondition(format!(
-        "node {from} {REMOVED}: stop it, and use it again only with a new data directory; {KEEP_OLD_DIRECTORY}"
+        "node {from} was removed from the cluster, or replaced: stop it, and use it again only with a new data directory; \
+         {KEEP_OLD_DIRECTORY}"
     ));
     refusal.metadata_mut().insert(REMOVED_HEADER, from.get().into());
     if is_of_predecessor {
@@ -278,7 +279,8 @@ mod tests {
         let unbound = Beat { system_id: 0, ..beat(2, 4) };
         assert!(check(&handles, "c", &unbound).is_ok(), "a new node belongs to no cluster yet");
         handles.removed.send_replace(Removed { nodes: [NodeId::new(2)].into(), ..Removed::default() });
-        assert!(check(&handles, "c", &beat(2, 4)).expect_err("refused").message().contains(REMOVED));
+        let refusal = check(&handles, "c", &beat(2, 4)).expect_err("refused");
+        assert!(understudy_api::old_texts::says_removed(refusal.message()));
     }
 
     #[test]

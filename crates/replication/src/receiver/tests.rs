@@ -262,7 +262,7 @@ fn the_pause_between_attempts_grows_and_is_bounded() {
     let mut pauses = Vec::new();
     for _ in 0..10 {
         drain(&mut receiver, now_ms);
-        receiver.handle_connect_failed("connection refused".to_owned(), now_ms);
+        receiver.handle_connect_failed(Failure::Connect { reason: "connection refused".to_owned() }, now_ms);
         let until_ms = receiver.deadline_ms().expect("a pause");
         pauses.push(until_ms - now_ms);
         now_ms = until_ms;

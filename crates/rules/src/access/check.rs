@@ -92,29 +92,76 @@ pub enum KeyUse<'a> {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    #[error("the cluster needs a user; log in with a password, or give a client certificate")]
     Anonymous,
-    #[error("{0}; log in again")]
     Token(TokenProblem),
-    #[error("the certificate names {0}, who is not a user of this cluster; an admin can add the user")]
     UnknownUser(Name),
-    #[error("no host rule admits {user} from {address} {}{}; an admin can change that with `understudy access set-hosts`",
-        if *.is_tls { "with TLS" } else { "without TLS" }, if *.copies_data { " to copy WAL or backups" } else { "" })]
-    NoHostRule { user: Name, address: IpAddr, is_tls: bool, copies_data: bool },
-    #[error("a host rule demands {} for {user} from {address}", match .method {
-        Method::Cert => "a client certificate",
-        Method::Password => "a password",
-        Method::CertOrPassword | Method::Trust | Method::Reject => "a password or a client certificate",
-    })]
-    Unproved { user: Name, address: IpAddr, method: Method },
-    #[error("user {user} lacks the role {roles}; an admin can grant it")]
-    Role { user: Name, roles: &'static str },
+    NoHostRule {
+        user: Name,
+        address: IpAddr,
+        is_tls: bool,
+        copies_data: bool,
+    },
+    Unproved {
+        user: Name,
+        address: IpAddr,
+        method: Method,
+    },
+    Role {
+        user: Name,
+        roles: &'static str,
+    },
     /// `what` is for example `read the key "a"`.
-    #[error("user {user} may not {what}; an admin can grant that to one of the user's roles")]
-    Keys { user: Name, what: String },
+    Keys {
+        user: Name,
+        what: String,
+    },
+}
+
+impl fmt::Display for Denied {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.advice() {
+            Some(advice) => write!(f, "{}; {advice}", self.without_advice()),
+            None => f.write_str(&self.without_advice()),
+        }
+    }
 }
 
 impl Denied {
+    pub fn without_advice(&self) -> String {
+        match self {
+            Self::Anonymous => "the cluster needs a user".to_owned(),
+            Self::Token(problem) => problem.to_string(),
+            Self::UnknownUser(name) => format!("the certificate names {name}, who is not a user of this cluster"),
+            Self::NoHostRule { user, address, is_tls, copies_data } => {
+                let tls = if *is_tls { "with TLS" } else { "without TLS" };
+                let purpose = if *copies_data { " to copy WAL or backups" } else { "" };
+                format!("no host rule admits {user} from {address} {tls}{purpose}")
+            }
+            Self::Unproved { user, address, method } => {
+                let proof = match method {
+                    Method::Cert => "a client certificate",
+                    Method::Password => "a password",
+                    Method::CertOrPassword | Method::Trust | Method::Reject => "a password or a client certificate",
+                };
+                format!("a host rule demands {proof} for {user} from {address}")
+            }
+            Self::Role { user, roles } => format!("user {user} lacks the role {roles}"),
+            Self::Keys { user, what } => format!("user {user} may not {what}"),
+        }
+    }
+
+    pub fn advice(&self) -> Option<&'static str> {
+        match self {
+            Self::Anonymous => Some("log in with a password, or give a client certificate"),
+            Self::Token(_) => Some("log in again"),
+            Self::UnknownUser(_) => Some("an admin can add the user"),
+            Self::NoHostRule { .. } => Some("an admin can change that with `understudy access set-hosts`"),
+            Self::Unproved { .. } => None,
+            Self::Role { .. } => Some("an admin can grant it"),
+            Self::Keys { .. } => Some("an admin can grant that to one of the user's roles"),
+        }
+    }
+
     /// Whether the caller is unknown, as opposed to known and not allowed.
     pub fn is_unauthenticated(&self) -> bool {
         matches!(self, Self::Anonymous | Self::Token(_) | Self::UnknownUser(_) | Self::Unproved { .. })
