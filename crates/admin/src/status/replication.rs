@@ -25,18 +25,10 @@ pub(super) fn replication(primary: &Primary) -> v1::ReplicationResponse {
         remote_write_lsn: sync.remote_write_lsn.get(),
         remote_apply_lsn: sync.remote_apply_lsn.get(),
         sync: Some(sync_status(cluster)),
-        sync_waits: sync.waits.iter().map(|wait| with_names(primary, wait.to_string())).collect(),
+        sync_waits: sync.waits.iter().map(|wait| wait.describe(|node| primary.name_of(node))).collect(),
         standbys: standbys.collect(),
         receivers: running.filter_map(|health| facts::of(&health.report).receiver).collect(),
     }
-}
-
-/// Replaces node ids, which the rules use, by the names of the members.
-fn with_names(primary: &Primary, mut text: String) -> String {
-    for (id, member) in &primary.view.cluster.members {
-        text = text.replace(&format!("node {id}"), &format!("node {}", member.name));
-    }
-    text
 }
 
 fn standby_status(primary: &Primary, node: NodeId, standby: &StandbySync, end: Lsn) -> v1::StandbyStatus {

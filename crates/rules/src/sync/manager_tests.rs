@@ -325,10 +325,8 @@ impl Scene {
             .collect();
         writeln!(text, "  safe {}; {list}{also}; {}", status.safe_lsn.get(), states.join(", ")).expect("a string");
         for wait in status.waits {
-            let mut wait = wait.to_string();
-            for name in NAMES {
-                wait = wait.replace(&id(name).to_string(), name);
-            }
+            let wait =
+                wait.describe(|node| NAMES.into_iter().find(|name| id(name) == node).expect("a node").to_owned());
             writeln!(text, "  - {wait}").expect("a string");
         }
         Some(text)

@@ -94,16 +94,14 @@ impl fmt::Display for SyncState {
 }
 
 /// The reason why the sync list does not change, or why commits wait.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SyncWait {
-    #[error("this node is no longer the primary, so its safe LSN does not advance")]
     Deposed,
-    #[error("an election is in progress; the sync list does not change until it ends")]
     Election,
-    #[error("{error}; the sync list does not change until the setting is corrected")]
-    NamesRefused { error: super::names::StandbyNamesError },
+    NamesRefused {
+        error: super::names::StandbyNamesError,
+    },
     /// A standby must catch up before it can join the list.
-    #[error("the new sync list waits for node {node} to flush WAL up to {needs}; it has flushed {flush}")]
     CatchUp {
         node: NodeId,
         flush: Lsn,
@@ -111,7 +109,6 @@ pub enum SyncWait {
         needs: Lsn,
     },
     /// Like `CatchUp`, for commits that were acknowledged at level `remote_write`.
-    #[error("the new sync list waits for node {node} to write WAL up to {needs}; it has written {write}")]
     CatchUpWrite {
         node: NodeId,
         write: Lsn,
@@ -119,16 +116,16 @@ pub enum SyncWait {
         needs: Lsn,
     },
     /// The new list was proposed, but the outcome is unknown.
-    #[error("the new sync list was proposed against generation {generation} and waits for Raft to confirm it")]
-    Raft { generation: Generation },
+    Raft {
+        generation: Generation,
+    },
     /// The new list can be proposed now.
-    #[error("the new sync list is ready to be proposed to Raft")]
     Proposal,
     /// The promotion put the standby on the list.
-    #[error("node {node} has been on the sync list since the promotion, but has not connected yet")]
-    Connection { node: NodeId },
+    Connection {
+        node: NodeId,
+    },
     /// In mode `required` this lasts until standbys connect, in the other modes until the list has changed.
-    #[error("commits wait: {present} of {wanted} sync standbys are connected (mode {mode})")]
     TooFew {
         /// How many sync standbys are required.
         wanted: u32,
@@ -137,6 +134,39 @@ pub enum SyncWait {
         /// The mode of the wanted list.
         mode: SyncMode,
     },
+}
+
+impl SyncWait {
+    pub fn describe(&self, name_of: impl Fn(NodeId) -> String) -> String {
+        match self {
+            Self::Deposed => "this node is no longer the primary, so its safe LSN does not advance".to_owned(),
+            Self::Election => "an election is in progress; the sync list does not change until it ends".to_owned(),
+            Self::NamesRefused { error } => {
+                format!("{error}; the sync list does not change until the setting is corrected")
+            }
+            Self::CatchUp { node, flush, needs } => {
+                let name = name_of(*node);
+                format!("the new sync list waits for node {name} to flush WAL up to {needs}; it has flushed {flush}")
+            }
+            Self::CatchUpWrite { node, write, needs } => {
+                let name = name_of(*node);
+                format!("the new sync list waits for node {name} to write WAL up to {needs}; it has written {write}")
+            }
+            Self::Raft { generation } => {
+                format!(
+                    "the new sync list was proposed against generation {generation} and waits for Raft to confirm it"
+                )
+            }
+            Self::Proposal => "the new sync list is ready to be proposed to Raft".to_owned(),
+            Self::Connection { node } => {
+                let name = name_of(*node);
+                format!("node {name} has been on the sync list since the promotion, but has not connected yet")
+            }
+            Self::TooFew { wanted, present, mode } => {
+                format!("commits wait: {present} of {wanted} sync standbys are connected (mode {mode})")
+            }
+        }
+    }
 }
 
 #[cfg(test)]
