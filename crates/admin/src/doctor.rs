@@ -16,6 +16,7 @@ mod writes;
 use understudy_api::convert;
 use understudy_api::status::{describe, not_working};
 use understudy_api::v1::{self, Finding};
+use understudy_backup::problem::Problem;
 use understudy_database::refusals::Refused;
 use understudy_rules::health::assess::Handicap;
 use understudy_types::command_for;
@@ -49,7 +50,7 @@ pub async fn examine(
     status: &v1::StatusResponse,
     nodes: &[&v1::StatusResponse],
     explanation: impl Future<Output = Option<String>>,
-    backups: impl Future<Output = Result<v1::ListBackupsResponse, String>>,
+    backups: impl Future<Output = Result<v1::ListBackupsResponse, Problem>>,
     now_ms: i64,
 ) -> v1::DoctorResponse {
     let mut findings = Vec::new();

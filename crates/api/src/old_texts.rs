@@ -7,6 +7,7 @@
 //! that the function here still recognizes it.
 
 use crate::error::{Reason, RpcError};
+use crate::v1::ArchiveErrorKind;
 
 /// An error's message without the advice at its end.
 pub(crate) fn without_advice(message: &str) -> &str {
@@ -38,6 +39,29 @@ pub fn says_removed(message: &str) -> bool {
 /// Whether an upstream refuses a standby because it does not know it as a member.
 pub fn says_not_a_member(message: &str) -> bool {
     message.contains("is not in the member list of the upstream")
+}
+
+/// Whether the place in the status of an archive is a shell command.
+pub fn is_command_place(place: &str) -> bool {
+    place.starts_with("archive_command")
+}
+
+/// The kind of the error in the status of an archive.
+pub fn archive_error_kind(error: &str) -> ArchiveErrorKind {
+    match error {
+        "" => ArchiveErrorKind::Unspecified,
+        "archive_command is not run, because allow_shell_commands is false: set archive_url instead" => {
+            ArchiveErrorKind::CommandForbidden
+        }
+        _ if error.starts_with("archive_command") => ArchiveErrorKind::Command,
+        _ => ArchiveErrorKind::Repository,
+    }
+}
+
+/// The cause of a problem with the repository: each task puts its own action and object before the same error. This also serves
+/// where a server of this version has only a text, such as the output of a command or a stored result of a check.
+pub fn cause_of(problem: &str) -> &str {
+    problem.rsplit_once(": ").map_or(problem, |(_, cause)| cause)
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use understudy_api::v1::ArchiveErrorKind;
 use understudy_engine::Engine;
 use understudy_rules::retention::archive::{ArchiveDuty, ArchiveProgress, WalRange};
 use understudy_rules::state::HistoryEntry;
@@ -44,6 +45,7 @@ pub(crate) use self::segment::{BadSegment, Segment, check_records};
 pub use self::status::ArchiveStatus;
 use self::status::{clear_error, report_hang};
 use crate::own_history::{Checked, OwnHistory};
+use crate::problem::Problem;
 use crate::repository::history_file_name;
 use crate::repository::poll::{HOURLY, Poll, Watched};
 
@@ -206,10 +208,21 @@ impl Archiver {
     }
 
     /// Returns after `stop`, or if there is nobody left who gives orders.
-    async fn archive_to(&mut self, place: &ArchivePlace, open: impl Fn() -> Result<Archive, String>) {
+    async fn archive_to(&mut self, place: &ArchivePlace, open: impl Fn() -> Result<Archive, Problem>) {
         let progress = self.load_progress().await.filter(|progress| progress.archive == place.id());
         (self.history_of, self.checked) = (TimelineId::NONE, Checked::default());
-        self.status.send_modify(|status| (status.progress, status.error, status.last_record_us) = (progress, None, 0));
+        let error_kind = match (place.is_command(), self.runs_commands) {
+            (false, _) => ArchiveErrorKind::Repository,
+            (true, true) => ArchiveErrorKind::Command,
+            (true, false) => ArchiveErrorKind::CommandForbidden,
+        };
+        self.status.send_modify(|status| {
+            status.progress = progress;
+            status.error = None;
+            status.error_kind = error_kind;
+            status.last_record_us = 0;
+        });
+
         tracing::info!(place = %place.for_log(), reached = progress.map(|progress| progress.reached.to_string()), "archiving wal");
         let mut archive = open();
         let mut backoff = BACKOFF;
@@ -250,7 +263,7 @@ impl Archiver {
     }
 
     /// Archives at most one segment. Returns false if there is nothing to do now.
-    async fn step(&mut self, id: u64, archive: &Archive, order: &ArchiveOrder) -> Result<bool, String> {
+    async fn step(&mut self, id: u64, archive: &Archive, order: &ArchiveOrder) -> Result<bool, Problem> {
         let (Some(source), plan) = (&order.source, &order.plan) else { return Ok(false) };
         let (history, size) = (plan.timelines(), source.segment_size);
         if let Some(heard) = plan.heard.filter(|heard| heard.archive == id) {
@@ -263,14 +276,14 @@ impl Archiver {
         match (plan.duty, progress.map(|progress| (progress, progress.next(&history, size)))) {
             // The node still learns how far others have archived, so that it can remove its WAL.
             (ArchiveDuty::Until(_), _) if !self.runs_commands && matches!(archive, Archive::Command(_)) => {
-                Err(COMMAND_FORBIDDEN.to_owned())
+                Err(COMMAND_FORBIDDEN.to_owned().into())
             }
             (ArchiveDuty::Begin, None) => {
                 archive.check_history(own_history, &mut self.checked).await?;
                 let reached = archive.find_end(&history, size).await?;
                 if let Archive::Repository(repository) = archive {
                     // From now on, [`Archive::check`] recognizes it.
-                    repository.put_histories(&plan.history).await.map_err(|error| error.to_string())?;
+                    repository.put_histories(&plan.history).await?;
                 }
                 let reached = reached.unwrap_or(Position::new(history.latest(), plan.oldest));
                 self.set_progress(ArchiveProgress { archive: id, reached, gap: None }).await;
@@ -355,7 +368,7 @@ impl Archiver {
         });
     }
 
-    fn record_failure(&self, reason: String) {
+    fn record_failure(&self, reason: Problem) {
         self.status.send_modify(|status| {
             // The log has each reason once, not every attempt.
             if status.error.as_ref() != Some(&reason) {

@@ -10,6 +10,7 @@
 //! | [`lock`] | locks a data directory for a command |
 //! | [`ownership`] | keeps a command under `sudo` from locking a server out |
 //! | [`private`] | files that only their owner may read |
+//! | [`problem`] | a failure with its cause, for `status` and `doctor` |
 //! | [`repository`] | stores archived WAL and base backups in a directory or a bucket, if wanted encrypted |
 //! | [`reading`] | finds and reads the backups, timelines and WAL in a repository |
 //! | [`restore`] | restores a backup and the archived WAL after it, up to any moment |
@@ -29,6 +30,7 @@ pub mod new_cluster;
 pub mod own_history;
 pub mod ownership;
 pub mod private;
+pub mod problem;
 pub mod reading;
 pub mod repository;
 pub mod restore;

@@ -191,7 +191,7 @@ impl Repository {
             rustix::fs::access(&dir, rustix::fs::Access::WRITE_OK).map_err(|error| RepositoryError::Store {
                 action: "write to",
                 object: dir.display().to_string(),
-                reason: format!("{error}; let the server's user write there, on every node"),
+                reason: format!("{error}; let the server's user write there, on every node").into(),
             })
         })
         .await

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use tokio::sync::watch;
+use understudy_backup::problem::Problem;
 use understudy_types::WatchExt;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,14 +66,15 @@ impl Task {
 
 /// The current problem of each task that has one. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct TaskProblems(watch::Sender<BTreeMap<Task, String>>);
+pub struct TaskProblems(watch::Sender<BTreeMap<Task, Problem>>);
 
 impl TaskProblems {
     /// The log has each problem once, however often it is set.
-    pub fn set(&self, task: Task, problem: String) {
+    pub fn set(&self, task: Task, problem: impl Into<Problem>) {
+        let problem = problem.into();
         self.0.send_modify(|problems| {
             if problems.get(&task) != Some(&problem) {
-                tracing::warn!(task = task.as_str(), problem, "a task fails or hangs");
+                tracing::warn!(task = task.as_str(), problem = problem.text, "a task fails or hangs");
                 problems.insert(task, problem);
             }
         });
@@ -89,7 +91,7 @@ impl TaskProblems {
         self.0.send_if_modified(|problems| problems.remove(&task).is_some());
     }
 
-    pub fn all(&self) -> BTreeMap<Task, String> {
+    pub fn all(&self) -> BTreeMap<Task, Problem> {
         self.0.get()
     }
 }

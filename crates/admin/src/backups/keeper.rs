@@ -11,6 +11,7 @@ use understudy_api::convert::{millis, timestamp_from_micros};
 use understudy_api::v1;
 use understudy_backup::archive::WalSource;
 use understudy_backup::base_backup::scrub::Scrubber;
+use understudy_backup::problem::Problem;
 use understudy_backup::reading::survey::{Span, survey};
 use understudy_backup::repository::checks::Notes;
 use understudy_backup::repository::poll::Poll;
@@ -148,7 +149,9 @@ impl Keeper {
         self.facts.send_modify(|facts| {
             let check_time = facts.repository.as_ref().and_then(|health| health.check_time);
             let problem = cut(&error.to_string(), PROBLEM_CHARS_MAX);
-            facts.repository = Some(v1::RepositoryHealth { check_time, problem, failing: true, ..Default::default() });
+            let cause = cut(&error.problem().cause.unwrap_or_default(), PROBLEM_CHARS_MAX);
+            facts.repository =
+                Some(v1::RepositoryHealth { check_time, problem, cause, failing: true, ..Default::default() });
         });
     }
 
@@ -265,15 +268,19 @@ impl Keeper {
         let need_of_backup = lost.or(scrubber.index.need_of_backup(&state.history)).or(ended).or(moved);
 
         let unread = scrubber.last_check.as_ref().and_then(|check| check.unread.values().next().cloned());
-        let failure = need_of_backup.clone().or(unknown).or(unread).or(error.map(|error| error.to_string()));
+        let failure = need_of_backup.clone().or(unknown).or(unread).map(Problem::from).or(error.map(Problem::from));
+        let failing = failure.is_some();
+        let problem = failure.unwrap_or_else(|| scrubber.index.problems().next().unwrap_or_default().into());
+
         let health = v1::RepositoryHealth {
             restorable_from: newest.as_ref().and_then(|span| span.from_time),
             restorable_until: newest.and_then(|span| span.until_time),
             check_time: scrubber.last_check.as_ref().map(|check| timestamp_from_micros(check.time_us)),
             read_since: scrubber.seen_since_us().map(timestamp_from_micros),
             problems: scrubber.index.problems().count() as u64,
-            failing: failure.is_some(),
-            problem: cut(&failure.or_else(|| scrubber.index.problems().next()).unwrap_or_default(), PROBLEM_CHARS_MAX),
+            failing,
+            problem: cut(&problem.text, PROBLEM_CHARS_MAX),
+            cause: cut(&problem.cause.unwrap_or_default(), PROBLEM_CHARS_MAX),
         };
         (health, need_of_backup)
     }

@@ -17,6 +17,7 @@ use understudy_backup::archive::{ArchivePlace, WalSource};
 use understudy_backup::base_backup::expire::{ExpiryRule, expire_along};
 use understudy_backup::base_backup::schedule::Schedule;
 use understudy_backup::own_history::Checked;
+use understudy_backup::problem::Problem;
 use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_backup::seed::SeedHooks;
 use understudy_member::agent::upstream::Upstream;
@@ -152,13 +153,13 @@ impl Scheduler {
     }
 
     /// Makes a backup if one is due, and then removes old ones.
-    async fn check(&mut self, view: &NodeView) -> Result<(), String> {
+    async fn check(&mut self, view: &NodeView) -> Result<(), Problem> {
         let open = async {
             let repository = view.repository()?;
             self.check_repository(view, &repository).await?;
             repository.newest_backup(Utc::now()).await.map(|newest| (repository, newest))
         };
-        let (repository, newest) = open.await.inspect_err(|error| self.keeper.fail(error)).map_err(text)?;
+        let (repository, newest) = open.await.inspect_err(|error| self.keeper.fail(error))?;
         self.state.send_modify(|state| state.newest = newest);
 
         let looked = self.look_after(view, &repository).await.inspect_err(|error| self.keeper.fail(error));
@@ -168,7 +169,7 @@ impl Scheduler {
         self.back_up_if_needed(view, &repository, newest).await?;
         (self.next_at, self.backoff) = (Instant::now(), BACKOFF);
         self.expire_if_due().await;
-        match self.expiry.problem().or(looked.err().map(text)) {
+        match self.expiry.problem().or(looked.err().map(Problem::from)) {
             None => self.problems.clear(Task::Repository),
             Some(why) => self.problems.set(Task::Repository, why),
         }
@@ -184,7 +185,7 @@ impl Scheduler {
     }
 
     /// Makes a backup that replaces a bad one, if one is needed. It lets no other backup expire, because it may be bad, too.
-    async fn repair(&mut self, repository: &Repository) -> Result<(), String> {
+    async fn repair(&mut self, repository: &Repository) -> Result<(), Problem> {
         let Some(why) = self.keeper.need_of_backup().map(str::to_owned) else {
             self.repair.1 = BACKOFF;
             return Ok(());
@@ -193,7 +194,7 @@ impl Scheduler {
             return Ok(());
         }
 
-        let previous = repository.backups().await.map_err(text)?.readable.pop().map(|backup| backup.node);
+        let previous = repository.backups().await?.readable.pop().map(|backup| backup.node);
         let Some(view) = self.view_of_primary().await else { return Ok(()) };
         // An earlier release would reuse a damaged file.
         let can_repair = |source: &v1::MemberStatus| {
@@ -207,7 +208,9 @@ impl Scheduler {
 
         tracing::warn!(why, "the repository needs a new backup");
         self.repair.0 = Instant::now() + self.repair.1.next_pause();
-        self.create(&sources).await.map_err(|failed| format!("the backup that replaces a bad one has failed: {failed}"))
+        self.create(&sources)
+            .await
+            .map_err(|failed| format!("the backup that replaces a bad one has failed: {failed}").into())
     }
 
     /// Leaves a note in a repository that holds another history.
@@ -231,20 +234,20 @@ impl Scheduler {
         view: &NodeView,
         repository: &Repository,
         newest: Option<DateTime<Utc>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Problem> {
         let settings = &view.cluster.settings;
         let schedule: Option<Schedule> = settings.backup_schedule.parse().ok();
         let is_due = schedule.is_some_and(|schedule| schedule.is_due(newest, Utc::now()));
         let gap = view.archive.as_ref().and_then(|(_, archive)| archive.progress?.gap);
         // A damaged backup does not prevent a new one.
-        let backups =
-            if is_due || gap.is_some() { repository.backups().await.map_err(text)?.readable } else { Vec::new() };
+        let backups = if is_due || gap.is_some() { repository.backups().await?.readable } else { Vec::new() };
         // What was written after a gap can only be restored from a backup that was made after it.
         let is_behind_gap = gap.is_some_and(|gap| backups.iter().all(|backup| backup.at.lsn < gap.until));
         if !is_due && !is_behind_gap {
             self.checked_on = view.primary_of;
             self.repair(repository).await?;
-            return Schedule::check_matches(&settings.backup_schedule).map_err(|why| format!("backup_schedule: {why}"));
+            return Schedule::check_matches(&settings.backup_schedule)
+                .map_err(|why| format!("backup_schedule: {why}").into());
         }
 
         let Some(view) = self.view_of_primary().await else { return Ok(()) };
@@ -274,15 +277,15 @@ impl Scheduler {
     }
 
     /// Removes old backups, as the present settings say. Without a schedule, operators do that.
-    async fn remove_old(&self, view: &NodeView) -> Result<(), String> {
+    async fn remove_old(&self, view: &NodeView) -> Result<(), Problem> {
         let settings = &view.cluster.settings;
         let schedule = settings.backup_schedule.parse::<Schedule>().ok();
         let Some(schedule) = schedule.filter(|_| !settings.archive_url.is_empty()) else { return Ok(()) };
-        let repository = view.repository().map_err(text)?;
+        let repository = view.repository()?;
 
         let mut keep = usize::try_from(settings.backup_keep).ok().filter(|keep| *keep > 0);
         if !matches!(self.expiry, Expiry::Due) {
-            let backups = repository.manifests().await.map_err(text)?.readable;
+            let backups = repository.manifests().await?.readable;
             keep = keep.map(|keep| keep.saturating_add(made_since_schedule(&backups, &schedule)));
             if matches!(self.expiry, Expiry::Unknown) && keep.is_none_or(|keep| backups.len() <= keep) {
                 return Ok(());
@@ -290,11 +293,13 @@ impl Scheduler {
         }
 
         // A verification may have ended during the backup.
-        repository.note_doubts(&view.cluster.backup_doubts).await.map_err(text)?;
+        repository.note_doubts(&view.cluster.backup_doubts).await?;
         let rule = ExpiryRule { keep, older_than: None };
-        let expired = expire_along(&repository, &archives(view), &view.cluster.history, rule).await.map_err(text)?;
+        let expired = expire_along(&repository, &archives(view), &view.cluster.history, rule)
+            .await
+            .map_err(|error| error.problem())?;
         if let Some(why) = expired.unreadable.first() {
-            return Err(format!("no files and no WAL were removed, because {why}"));
+            return Err(format!("no files and no WAL were removed, because {why}").into());
         }
 
         tracing::info!(

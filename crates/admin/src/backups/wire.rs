@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tonic::Status;
 use understudy_api::convert::{duration, timestamp_from_micros};
-use understudy_api::error::{Reason, RpcError};
+use understudy_api::error::{CAUSE, Reason, RpcError};
 use understudy_api::v1;
 use understudy_backup::base_backup::BackupError;
 use understudy_backup::base_backup::create::Progress;
@@ -40,7 +40,13 @@ pub fn refusal(error: &BackupError) -> RpcError {
         | BackupError::SlowRepository { .. }
         | BackupError::Io { .. } => Reason::NotReady,
     };
-    RpcError::new(reason, error.to_string())
+
+    let problem = error.problem();
+    let refusal = RpcError::new(reason, problem.text);
+    match problem.cause {
+        Some(cause) => refusal.with(CAUSE, cause),
+        None => refusal,
+    }
 }
 
 pub fn copy_refusal(error: WalCopyError) -> Status {

@@ -4,11 +4,12 @@ use std::future::ready;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use understudy_api::error::RpcError;
+use understudy_api::error::{CAUSE, RpcError};
 use understudy_api::internal::examination_client::ExaminationClient;
 use understudy_api::internal::{OwnStatusRequest, OwnStatusResponse};
 use understudy_api::status::{decode, encode, is_from_leader, knowledge};
 use understudy_api::{convert, v1};
+use understudy_backup::problem::Problem;
 use understudy_database::Database;
 use understudy_database::slots::slot_reports;
 use understudy_member::node::NodeHandles;
@@ -79,8 +80,10 @@ impl Admin {
         let nodes: Vec<&v1::StatusResponse> = answers.iter().map(|answer| &answer.status).collect();
         let listed = async {
             match timeout(BACKUPS_TIMEOUT, backups.list_backups(caller, v1::ListBackupsRequest::default())).await {
-                Ok(list) => list.map_err(|error| error.message),
-                Err(_) => Err(format!("the repository does not answer within {BACKUPS_TIMEOUT:?}")),
+                Ok(list) => {
+                    list.map_err(|error| Problem { cause: error.get(CAUSE).map(str::to_owned), text: error.message })
+                }
+                Err(_) => Err(format!("the repository does not answer within {BACKUPS_TIMEOUT:?}").into()),
             }
         };
         let mut found = examine(&best.status, &nodes, ready(Some(explanation.clone())), listed, unix_ms()).await;

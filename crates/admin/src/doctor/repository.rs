@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use understudy_api::v1::{self, Finding};
-use understudy_backup::archive::COMMAND_FORBIDDEN;
+use understudy_api::old_texts;
+use understudy_api::status::archive_error_kind;
+use understudy_api::v1::{self, ArchiveErrorKind, Finding};
+use understudy_backup::problem::Problem;
 use understudy_member::tasks::Task;
 use understudy_types::{RepositoryUrl, command_for};
 
@@ -19,21 +21,28 @@ pub const UNREADABLE_ADVICE: &str = "repair the file or the access to it, and de
 #[derive(Default)]
 struct Failures<'a> {
     /// The first problem of each cause, and the nodes that have met that cause.
-    causes: Vec<(String, BTreeSet<&'a str>)>,
+    causes: Vec<(Problem, BTreeSet<&'a str>)>,
     affected: BTreeSet<&'static str>,
 }
 
-/// Each check puts its own action and object before the same error.
-fn cause_of(problem: &str) -> &str {
-    problem.rsplit_once(": ").map_or(problem, |(_, cause)| cause)
+/// A problem from two fields of a status.
+fn reported(text: &str, cause: &str) -> Problem {
+    Problem { text: text.to_owned(), cause: (!cause.is_empty()).then(|| cause.to_owned()) }
+}
+
+fn have_same_cause(one: &Problem, other: &Problem) -> bool {
+    match (&one.cause, &other.cause) {
+        (Some(one), Some(other)) => one == other,
+        (None, _) | (_, None) => old_texts::cause_of(&one.text) == old_texts::cause_of(&other.text),
+    }
 }
 
 impl<'a> Failures<'a> {
-    fn index_of(&self, problem: &str) -> Option<usize> {
-        self.causes.iter().position(|(known, _)| cause_of(known) == cause_of(problem))
+    fn index_of(&self, problem: &Problem) -> Option<usize> {
+        self.causes.iter().position(|(known, _)| have_same_cause(known, problem))
     }
 
-    fn add(&mut self, node: Option<&'a str>, work: &'static str, problem: String) {
+    fn add(&mut self, node: Option<&'a str>, work: &'static str, problem: Problem) {
         self.affected.insert(work);
         match self.index_of(&problem) {
             Some(index) => self.causes[index].1.extend(node),
@@ -42,7 +51,7 @@ impl<'a> Failures<'a> {
     }
 
     fn problem(self) -> Option<String> {
-        let mut parts: Vec<_> = self.causes.iter().map(|(problem, nodes)| tasks::on(nodes, problem)).collect();
+        let mut parts: Vec<_> = self.causes.iter().map(|(problem, nodes)| tasks::on(nodes, &problem.text)).collect();
         if self.affected.len() > 1 {
             parts.push(format!("this affects {}", Vec::from_iter(self.affected).join(", ")));
         }
@@ -53,29 +62,34 @@ impl<'a> Failures<'a> {
 pub(super) async fn of(
     status: &v1::StatusResponse,
     nodes: &[&v1::StatusResponse],
-    backups: impl Future<Output = Result<v1::ListBackupsResponse, String>>,
+    backups: impl Future<Output = Result<v1::ListBackupsResponse, Problem>>,
     now_ms: i64,
 ) -> Vec<Finding> {
     // With `archive_command`, only the operator knows where the backups are.
     let place = status.archive.as_ref().map_or("", |archive| &archive.place);
     let listed = if place.parse::<RepositoryUrl>().is_ok() { Some(backups.await) } else { None };
     let unreadable: Vec<&String> = listed.iter().flatten().flat_map(|list| &list.unreadable).collect();
+    // Such a manifest has a finding of its own, so a problem that quotes it adds nothing.
     let is_of_manifest = |problem: &str| unreadable.iter().any(|why| problem.ends_with(*why));
 
     let mut failures = Failures::default();
     for node in nodes {
-        // A forbidden command is the problem of a task.
-        if let Some(archive) = node.archive.as_ref().filter(|it| !it.error.is_empty() && it.error != COMMAND_FORBIDDEN)
-        {
-            failures.add(Some(&node.answered_by), "archiving", format!("WAL cannot be archived: {}", archive.error));
+        let Some(archive) = &node.archive else { continue };
+        match archive_error_kind(archive) {
+            ArchiveErrorKind::Repository | ArchiveErrorKind::Command => {
+                let problem = reported(&archive.error, &archive.error_cause).context("WAL cannot be archived");
+                failures.add(Some(&node.answered_by), "archiving", problem);
+            }
+            // A forbidden command is the problem of a task.
+            ArchiveErrorKind::Unspecified | ArchiveErrorKind::CommandForbidden => {}
         }
     }
     let keeps_wal = !failures.causes.is_empty();
     let mut lacks_key = false;
-    for (node, task, problem) in tasks::all(nodes).filter(|(_, _, problem)| !is_of_manifest(problem)) {
+    for (node, task, found) in tasks::all(nodes).filter(|(_, _, found)| !is_of_manifest(&found.problem)) {
         if let tasks::Remedy::Repository { work } = tasks::remedy(task, &status.system_id, node) {
             lacks_key |= task == Some(Task::ArchiveKey);
-            failures.add(Some(node), work, problem.to_owned());
+            failures.add(Some(node), work, reported(&found.problem, &found.cause));
         }
     }
 
@@ -84,14 +98,16 @@ pub(super) async fn of(
     let is_unusable = is_unexamined && !failures.causes.is_empty();
     let mut findings = Vec::new();
     match &listed {
-        Some(Err(why)) => failures.add(None, "backups", format!("the backups cannot be listed: {why}")),
+        Some(Err(why)) => failures.add(None, "backups", why.clone().context("the backups cannot be listed")),
         // A backup that cannot be read may be the newest one.
         Some(Ok(list)) if !is_unusable && unreadable.is_empty() => {
             findings.extend(of_backups(&status.system_id, &list.backups, now_ms))
         }
         Some(Ok(_)) | None => {}
     }
-    if is_unusable || health.is_some_and(|health| failures.index_of(&health.problem).is_some()) {
+    if is_unusable
+        || health.is_some_and(|health| failures.index_of(&reported(&health.problem, &health.cause)).is_some())
+    {
         failures.affected.insert("restores");
     } else {
         findings.extend(health.and_then(of_health));

@@ -17,11 +17,13 @@ pub(super) enum Remedy {
 }
 
 /// The node, the task and its problem. The task is `None` if only a later release knows it.
-pub(super) fn all<'a>(nodes: &'a [&'a v1::StatusResponse]) -> impl Iterator<Item = (&'a str, Option<Task>, &'a str)> {
+pub(super) fn all<'a>(
+    nodes: &'a [&'a v1::StatusResponse],
+) -> impl Iterator<Item = (&'a str, Option<Task>, &'a v1::TaskProblem)> {
     nodes.iter().flat_map(|node| {
         node.task_problems.iter().map(|found| {
             let task = Task::ALL.into_iter().find(|task| task.as_str() == found.task);
-            (node.answered_by.as_str(), task, found.problem.as_str())
+            (node.answered_by.as_str(), task, found)
         })
     })
 }
@@ -64,7 +66,8 @@ pub(super) fn remedy(task: Option<Task>, cluster: &str, restarted: &str) -> Reme
 /// Nodes with the same problem share a finding.
 pub(super) fn of(cluster: &str, nodes: &[&v1::StatusResponse]) -> Vec<Finding> {
     let mut groups = BTreeMap::new();
-    for (node, task, problem) in all(nodes) {
+    for (node, task, found) in all(nodes) {
+        let problem = found.problem.as_str();
         // The members may have learnt of the same successor in different ways.
         let cause = if task == Some(Task::Successor) { "" } else { problem };
         groups.entry((task, cause)).or_insert((problem, BTreeSet::new())).1.insert(node);

@@ -111,7 +111,7 @@ fn only_what_is_needed_is_awaited_and_failures_come_first() {
     let archive = Some(v1::ArchiveStatus { place: "file:///backups".to_owned(), ..v1::ArchiveStatus::default() });
     let mut status = v1::StatusResponse { writable: false, archive, ..healthy() };
     status.members.truncate(2);
-    let (explanation, backups) = (ready(Some("start c".to_owned())), ready(Err("it is gone".to_owned())));
+    let (explanation, backups) = (ready(Some("start c".to_owned())), ready(Err("it is gone".to_owned().into())));
     let answer = examine(&status, &[&status], explanation, backups, 0).now_or_never().expect("all is ready");
     let [no_writes, no_backups, two_voters] = answer.findings.as_slice() else { panic!("{answer:?}") };
     assert_eq!((no_writes.failing, no_writes.advice.as_str()), (true, "start c"));
@@ -146,18 +146,19 @@ fn an_old_prepared_transaction_is_named_although_another_node_knows_most() {
     assert!(finding.advice.contains("understudy prepared rollback"), "{finding:?}");
 }
 
-fn examined(nodes: &[&v1::StatusResponse], backups: Result<v1::ListBackupsResponse, String>) -> Vec<Finding> {
+fn examined(nodes: &[&v1::StatusResponse], backups: Result<v1::ListBackupsResponse, Problem>) -> Vec<Finding> {
     examine(nodes[0], nodes, ready(None), ready(backups), 0).now_or_never().expect("all is ready").findings
 }
 
 fn only_finding(nodes: &[&v1::StatusResponse]) -> Finding {
-    let mut findings = examined(nodes, Err("cannot list backups: denied".to_owned()));
+    let mut findings = examined(nodes, Err("cannot list backups: denied".to_owned().into()));
     assert_eq!(findings.len(), 1, "{findings:?}");
     findings.remove(0)
 }
 
 fn with_task(name: &str, task: &str, problem: &str) -> v1::StatusResponse {
-    let task_problems = vec![v1::TaskProblem { task: task.to_owned(), problem: problem.to_owned() }];
+    let task_problems =
+        vec![v1::TaskProblem { task: task.to_owned(), problem: problem.to_owned(), ..Default::default() }];
     v1::StatusResponse { answered_by: name.to_owned(), task_problems, ..healthy() }
 }
 
@@ -257,4 +258,22 @@ fn an_unreadable_manifest_is_reported_once() {
 
     let problems: Vec<String> = examined(&[&status], Ok(list)).into_iter().map(|finding| finding.problem).collect();
     assert_eq!(problems, [why]);
+}
+
+#[test]
+fn causes_group_problems_whatever_their_words_and_also_with_those_of_an_old_server() {
+    let new = |name: &str, problem: &str, cause: &str| {
+        let mut status = with_task(name, "users", problem);
+        cause.clone_into(&mut status.task_problems[0].cause);
+        status
+    };
+    let a = new("a", "cannot write 1: 403: denied", "403: denied");
+    let reworded = new("b", "denied (403) for 2", "403: denied");
+    let other_cause = new("c", "cannot write 3: 401: denied", "401: denied");
+    let old = with_task("d", "users", "cannot write 4: 403: denied");
+
+    assert_eq!(
+        only_finding(&[&a, &reworded, &other_cause, &old]).problem,
+        "on a and b and d, cannot write 1: 403: denied; on c, cannot write 3: 401: denied"
+    );
 }

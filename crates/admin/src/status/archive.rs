@@ -1,8 +1,10 @@
 //! The state of the WAL archive and of the other background tasks, for `status` and the metrics.
 
 use understudy_api::convert::timestamp_from_millis;
-use understudy_api::v1;
-use understudy_backup::archive::{COMMAND_FORBIDDEN, COMMAND_PLACE};
+use understudy_api::status::{archive_error_kind, has_archive_command};
+use understudy_api::v1::{self, ArchiveErrorKind};
+use understudy_backup::archive::COMMAND_PLACE;
+use understudy_backup::problem::Problem;
 use understudy_member::directory::disk::format_mib;
 use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::view::{NodeSeen, NodeView};
@@ -17,12 +19,18 @@ pub fn archive_status(view: &NodeView) -> Option<v1::ArchiveStatus> {
     let gap = archiver.progress.and_then(|progress| progress.gap);
     let first = view.engine.as_ref().map(|engine| engine.wal().first());
     let waiting = first.zip(view.to_archive()).map(|(first, end)| waiting_bytes(archiver.progress, first, end));
+    let place_is_command = view.cluster.settings.archive_url.is_empty();
+    let error = archiver.error.as_ref();
+
     Some(v1::ArchiveStatus {
-        place: if view.cluster.settings.archive_url.is_empty() { without_credentials(place) } else { place.clone() },
-        encrypted: view.cluster.settings.archive_encryption && !view.cluster.settings.archive_url.is_empty(),
+        place: if place_is_command { without_credentials(place) } else { place.clone() },
+        place_is_command,
+        encrypted: view.cluster.settings.archive_encryption && !place_is_command,
         reached_lsn: archiver.progress.map_or(0, |progress| progress.reached.lsn.get()),
         waiting_bytes: waiting.unwrap_or_default(),
-        error: archiver.error.clone().unwrap_or_default(),
+        error: error.map(|error| error.text.clone()).unwrap_or_default(),
+        error_kind: error.map_or(ArchiveErrorKind::Unspecified, |_| archiver.error_kind).into(),
+        error_cause: error.and_then(|error| error.cause.clone()).unwrap_or_default(),
         archived_segments: archiver.archived,
         last_archived: archiver.last_archived.clone(),
         last_archived_time: time(archiver.last_archived_ms),
@@ -36,7 +44,11 @@ pub fn archive_status(view: &NodeView) -> Option<v1::ArchiveStatus> {
 }
 
 pub(super) fn task_problems(problems: &TaskProblems) -> Vec<v1::TaskProblem> {
-    let to_wire = |(task, problem): (Task, String)| v1::TaskProblem { task: task.as_str().to_owned(), problem };
+    let to_wire = |(task, problem): (Task, Problem)| v1::TaskProblem {
+        task: task.as_str().to_owned(),
+        problem: problem.text,
+        cause: problem.cause.unwrap_or_default(),
+    };
     problems.all().into_iter().map(to_wire).collect()
 }
 
@@ -44,14 +56,21 @@ pub(super) fn task_problems(problems: &TaskProblems) -> Vec<v1::TaskProblem> {
 pub(crate) fn hide_commands(status: &mut v1::StatusResponse) {
     let hidden = |setting: &str| format!("{setting} fails or hangs (only an admin sees its output)");
     if let Some(archive) = &mut status.archive {
-        let is_command = archive.place.starts_with(COMMAND_PLACE);
+        let is_command = has_archive_command(archive);
         if is_command {
             COMMAND_PLACE.clone_into(&mut archive.place);
         }
-        // The error of a command stays for a moment after the place has changed.
-        let is_of_command = (is_command && !archive.error.is_empty()) || archive.error.starts_with(COMMAND_PLACE);
-        if is_of_command && archive.error != COMMAND_FORBIDDEN {
+
+        let may_have_output = match archive_error_kind(archive) {
+            // The error of a command stays for a moment after the place has changed.
+            ArchiveErrorKind::Command => true,
+            // The text of an old server does not always show that a command is the source.
+            ArchiveErrorKind::Repository => is_command,
+            ArchiveErrorKind::Unspecified | ArchiveErrorKind::CommandForbidden => false,
+        };
+        if may_have_output {
             archive.error = hidden("archive_command");
+            archive.error_cause.clear();
         }
     }
     if let Some(recovery) = status.recovery.as_mut().filter(|it| it.has_restore_command && !it.problem.is_empty()) {
@@ -86,6 +105,8 @@ pub(super) fn kept_for_archive(seen: &NodeSeen) -> String {
 
 #[cfg(test)]
 mod tests {
+    use understudy_backup::archive::COMMAND_FORBIDDEN;
+
     use super::*;
 
     fn status(place: &str, error: &str) -> v1::StatusResponse {
@@ -129,6 +150,33 @@ mod tests {
         for (mut shown, expected) in cases {
             hide_commands(&mut shown);
             assert_eq!(shown, expected);
+        }
+    }
+
+    #[test]
+    fn a_command_is_hidden_whatever_its_words() {
+        let cases = [
+            v1::ArchiveStatus { place: "upload -p hunter2".to_owned(), place_is_command: true, ..Default::default() },
+            v1::ArchiveStatus {
+                place: "s3://bucket".to_owned(),
+                error: "hunter2 is wrong".to_owned(),
+                error_kind: ArchiveErrorKind::Command.into(),
+                error_cause: "hunter2".to_owned(),
+                ..Default::default()
+            },
+            // A later version may add a kind.
+            v1::ArchiveStatus {
+                place_is_command: true,
+                error: "hunter2 is wrong".to_owned(),
+                error_kind: 99,
+                ..Default::default()
+            },
+        ];
+
+        for archive in cases {
+            let mut shown = v1::StatusResponse { archive: Some(archive), ..Default::default() };
+            hide_commands(&mut shown);
+            assert!(!format!("{shown:?}").contains("hunter2"), "{shown:?}");
         }
     }
 }

@@ -57,3 +57,31 @@ fn the_refusals_of_strangers_are_told_apart() {
     assert_eq!([removed, unknown].map(says_removed), [true, false]);
     assert_eq!([removed, unknown].map(says_not_a_member), [false, true]);
 }
+
+#[test]
+fn a_command_and_its_errors_are_told_from_a_repository() {
+    assert_eq!(["archive_command cp %p /a", "archive_command", "file:///a"].map(is_command_place), [true, true, false]);
+
+    let cases = [
+        ("", ArchiveErrorKind::Unspecified),
+        ("cannot write s3://bucket/wal/1: no answer within 30s", ArchiveErrorKind::Repository),
+        ("archive_command failed for 00000001.history: exit status: 1: hunter2", ArchiveErrorKind::Command),
+        ("archive_command hangs: it has run for 46 s; if you end it, it is run again", ArchiveErrorKind::Command),
+        (
+            "archive_command is not run, because allow_shell_commands is false: set archive_url instead",
+            ArchiveErrorKind::CommandForbidden,
+        ),
+    ];
+    for (error, kind) in cases {
+        assert_eq!(archive_error_kind(error), kind, "{error}");
+    }
+}
+
+#[test]
+fn tasks_that_meet_the_same_error_have_the_same_cause() {
+    let problems = [
+        "cannot write file:///a/wal/1: Permission denied (os error 13)",
+        "the users cannot be stored, so a restore may get older ones: cannot list file:///a/access: Permission denied (os error 13)",
+    ];
+    assert_eq!(problems.map(cause_of), ["Permission denied (os error 13)"; 2]);
+}

@@ -6,6 +6,7 @@ use understudy_types::Lsn;
 use super::place::Archive;
 use super::{Segment, WalSource};
 use crate::own_history::Checked;
+use crate::problem::Problem;
 use crate::repository::Repository;
 
 pub struct FormerArchive {
@@ -21,7 +22,7 @@ impl FormerArchive {
 
     /// Stores the next segment if it is complete, and returns how far the archive reaches. Only for the primary of the latest
     /// timeline in `history`. An archive without segments begins at `oldest`.
-    pub async fn advance(&mut self, source: &WalSource, history: &[HistoryEntry], oldest: Lsn) -> Result<Lsn, String> {
+    pub async fn advance(&mut self, source: &WalSource, history: &[HistoryEntry], oldest: Lsn) -> Result<Lsn, Problem> {
         let timelines = timeline_history(history).map_err(|error| error.to_string())?;
         let size = source.segment_size;
         let next = match self.reached {

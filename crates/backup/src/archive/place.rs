@@ -12,7 +12,8 @@ use understudy_wal::{RealFiles, replace_file};
 
 use super::segment::Segment;
 use crate::own_history::{Checked, OwnHistory};
-use crate::repository::{Encryption, Put, Repository, RepositoryError, history_file_name, history_text, latest_of};
+use crate::problem::Problem;
+use crate::repository::{Encryption, Repository, RepositoryError, history_file_name, history_text, latest_of};
 use crate::seed::digest::{Algorithm, Hasher};
 use crate::shell;
 
@@ -80,12 +81,12 @@ impl ArchivePlace {
         Some(open_repository(url, node.as_ref(), *system_id, encryption))
     }
 
-    pub(super) fn open(&self) -> Result<Archive, String> {
+    pub(super) fn open(&self) -> Result<Archive, Problem> {
         match &self.kind {
             Kind::Command(command) => Ok(Archive::Command(command.clone())),
             Kind::Repository { url, node, system_id, encryption } => {
                 let repository = open_repository(url, node.as_ref(), *system_id, encryption);
-                repository.map(Archive::Repository).map_err(|error| error.to_string())
+                repository.map(Archive::Repository).map_err(Problem::from)
             }
         }
     }
@@ -120,48 +121,46 @@ pub(super) enum Archive {
 }
 
 impl Archive {
-    pub async fn put_segment(&self, segment: &Segment, content: bytes::Bytes) -> Result<(), String> {
+    pub async fn put_segment(&self, segment: &Segment, content: bytes::Bytes) -> Result<(), Problem> {
         match self {
             Self::Repository(repository) => {
-                stored(repository.put_segment(segment.timeline, &segment.name, content).await)?;
+                repository.put_segment(segment.timeline, &segment.name, content).await?;
                 // If the mount was lost during the write, the segment is on the disk below it.
                 self.check().await
             }
-            Self::Command(command) => run(command, &segment.path, &segment.name).await,
+            Self::Command(command) => run(command, &segment.path, &segment.name).await.map_err(Problem::from),
         }
     }
 
     /// Returns an error if the archive is not where it began. A command cannot be asked.
-    pub async fn check(&self) -> Result<(), String> {
+    pub async fn check(&self) -> Result<(), Problem> {
         match self {
-            Self::Repository(repository) => repository.check_archive().await.map_err(|error| error.to_string()),
+            Self::Repository(repository) => repository.check_archive().await.map_err(Problem::from),
             Self::Command(_) => Ok(()),
         }
     }
 
     /// Returns an error if the archive holds another history. A command cannot be asked.
-    pub async fn check_history(&self, own_history: OwnHistory<'_>, checked: &mut Checked) -> Result<(), String> {
+    pub async fn check_history(&self, own_history: OwnHistory<'_>, checked: &mut Checked) -> Result<(), Problem> {
         match self {
-            Self::Repository(repository) => {
-                own_history.check(repository, checked).await.map_err(|error| error.to_string())
-            }
+            Self::Repository(repository) => own_history.check(repository, checked).await.map_err(Problem::from),
             Self::Command(_) => Ok(()),
         }
     }
 
     /// A command cannot be asked what it has stored, so the answer is no.
-    pub async fn has_segment(&self, segment: &Segment) -> Result<bool, String> {
+    pub async fn has_segment(&self, segment: &Segment) -> Result<bool, Problem> {
         match self {
             Self::Repository(repository) => {
                 let has = repository.has_segment(segment.timeline, &segment.name).await;
-                has.map_err(|error| error.to_string())
+                has.map_err(Problem::from)
             }
             Self::Command(_) => Ok(false),
         }
     }
 
     /// Stores the history of the latest timeline, and those before it that are missing.
-    pub async fn put_history(&self, history: &[HistoryEntry], data_dir: &Path) -> Result<(), String> {
+    pub async fn put_history(&self, history: &[HistoryEntry], data_dir: &Path) -> Result<(), Problem> {
         match self {
             Self::Command(command) => {
                 // A command refuses the file of a reverted server. A restart must not get around this with the next timeline.
@@ -173,18 +172,18 @@ impl Archive {
                     let repeated = run_for_history(command, &history[..=index], data_dir).await;
                     repeated.map_err(|error| format!("{error}; {advice} {}", path.display()))?;
                 }
-                run_for_history(command, history, data_dir).await
+                run_for_history(command, history, data_dir).await.map_err(Problem::from)
             }
-            Self::Repository(repository) => repository.put_histories(history).await.map_err(|error| error.to_string()),
+            Self::Repository(repository) => repository.put_histories(history).await.map_err(Problem::from),
         }
     }
 
     /// The end of the last archived segment on `history`; `None` if there is none or if that is unknown.
-    pub async fn find_end(&self, history: &TimelineHistory, size: SegmentSize) -> Result<Option<Position>, String> {
+    pub async fn find_end(&self, history: &TimelineHistory, size: SegmentSize) -> Result<Option<Position>, Problem> {
         let Self::Repository(repository) = self else { return Ok(None) };
         for span in history.spans().iter().rev() {
             let first = segment_file_name(span.timeline, size.segment_of(span.begin), size);
-            let names = repository.segments(span.timeline, Some(&first)).await.map_err(|error| error.to_string())?;
+            let names = repository.segments(span.timeline, Some(&first)).await?;
             let ends = names.iter().filter_map(|name| {
                 let (timeline, segment) = parse_segment_file_name(name, size)?;
                 let is_valid = segment_file_name_at(history, size.start_of(segment), size) == *name;
@@ -196,10 +195,6 @@ impl Archive {
         }
         Ok(None)
     }
-}
-
-fn stored(put: Result<Put, RepositoryError>) -> Result<(), String> {
-    put.map(|_| ()).map_err(|error| error.to_string())
 }
 
 async fn run_for_history(command: &str, history: &[HistoryEntry], data_dir: &Path) -> Result<(), String> {

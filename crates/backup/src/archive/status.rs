@@ -5,8 +5,11 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
+use understudy_api::v1::ArchiveErrorKind;
 use understudy_rules::retention::archive::ArchiveProgress;
 use understudy_types::Lsn;
+
+use crate::problem::Problem;
 
 const HANG_REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -25,7 +28,9 @@ pub struct ArchiveStatus {
     pub last_record_us: i64,
     pub failed: u64,
     /// Why the last attempt failed, or that the current one hangs; `None` if it succeeded.
-    pub error: Option<String>,
+    pub error: Option<Problem>,
+    /// The kind of all errors at the place where the archiver works. The settings may name another place already.
+    pub error_kind: ArchiveErrorKind,
     /// Unix time in milliseconds; 0 if nothing failed.
     pub last_failed_ms: i64,
     /// The name of the file that was due at the last failure; empty if none was.
@@ -48,7 +53,7 @@ pub(super) async fn report_hang(status: watch::Sender<ArchiveStatus>, patience: 
     loop {
         let seconds = began.elapsed().as_secs();
         let error = format!("archive_command hangs: it has run for {seconds} s; if you end it, it is run again");
-        status.send_modify(|status| status.error = Some(error));
+        status.send_modify(|status| status.error = Some(error.into()));
         tokio::time::sleep(HANG_REPORT_INTERVAL).await;
     }
 }

@@ -2,6 +2,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use tokio::sync::watch::{Receiver, Sender};
+use understudy_api::old_texts;
 use understudy_engine::{Action, Clock, EngineConfig, SystemClock, Write};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::ClusterState;
@@ -151,7 +152,7 @@ async fn complete_segments_are_archived_in_order_while_the_store_fails_now_and_t
     store.set(Fault::Refused);
     node.write_until(4).await;
     let status = node.wait("a failure", |status| status.failed > 1).await;
-    assert!(status.error.is_some_and(|error| error.contains("the store is away")));
+    assert!(status.error.is_some_and(|error| error.text.contains("the store is away")));
     assert_eq!(status.last_failed, "000000010000000000000003");
     assert!(0 < status.since_ms && status.since_ms <= status.last_failed_ms);
     assert_eq!(status.progress.map(|progress| progress.reached.lsn), Some(start(3)), "nothing is skipped");
@@ -209,7 +210,7 @@ async fn an_archive_continues_only_where_it_began() {
         let failed = node.status.get().failed;
         node.set_duty(duty);
         let status = node.wait("two failures", |status| status.failed > failed + 1).await;
-        assert!(status.error.is_some_and(|error| error.contains("mount the right directory")));
+        assert!(status.error.is_some_and(|error| error.text.contains("mount the right directory")));
     }
     assert_eq!(std::fs::read_dir(&mounted).expect("a directory").count(), 0);
     std::fs::remove_dir(&mounted).expect("removed");
@@ -249,7 +250,7 @@ async fn a_damaged_segment_is_not_archived() {
     std::fs::write(&path, damaged).expect("written");
     node.set_duty(ArchiveDuty::Until(Lsn::MAX));
     let status = node.wait("a failure", |status| status.failed > 0).await;
-    assert!(status.error.is_some_and(|error| error.contains(FIRST) && error.contains("checksum")));
+    assert!(status.error.is_some_and(|error| error.text.contains(FIRST) && error.text.contains("checksum")));
     std::fs::write(&path, whole).expect("written");
     node.wait_reached(2).await;
 }
@@ -265,7 +266,12 @@ async fn a_command_archives_until_it_succeeds() {
     node.set_duty(ArchiveDuty::Until(Lsn::MAX));
     node.write_until(2).await;
     let status = node.wait("a failure", |status| status.failed > 1).await;
-    let error = status.error.expect("a reason");
+    let Problem { text: error, cause } = status.error.expect("a reason");
+    assert_eq!(cause, None);
+    assert_eq!(status.error_kind, ArchiveErrorKind::Command);
+    // An old member hides the command and its output by these texts.
+    assert_eq!(old_texts::archive_error_kind(&error), ArchiveErrorKind::Command);
+    assert!(old_texts::is_command_place(&place(&settings).to_string()));
     assert!(error.contains("archive_command failed for 00000001.history: exit status: 1: cp: "), "{error}");
     assert_eq!(status.last_failed, "00000001.history");
     std::fs::create_dir(&target).expect("created");
@@ -278,7 +284,8 @@ async fn a_command_archives_until_it_succeeds() {
     node.orders
         .send_modify(|order| (order.plan.place, order.plan.duty) = (Some(place(&elsewhere)), ArchiveDuty::Begin));
     let id = place(&elsewhere).id();
-    node.wait("a new beginning", |status| status.progress.is_some_and(|it| it.archive == id)).await;
+    let status = node.wait("a new beginning", |status| status.progress.is_some_and(|it| it.archive == id)).await;
+    assert_eq!(status.error_kind, ArchiveErrorKind::Repository);
     node.wait_reached(1).await;
 }
 
@@ -292,7 +299,9 @@ async fn a_forbidden_command_is_not_run_and_the_node_follows_what_others_archive
     node.set_duty(ArchiveDuty::Until(Lsn::MAX));
     node.write_until(2).await;
     let status = node.wait("a failure", |status| status.failed > 0).await;
-    assert_eq!((status.error.as_deref(), status.progress), (Some(COMMAND_FORBIDDEN), Some(begun)));
+    assert_eq!(status.progress, Some(begun));
+    assert_eq!(status.error_kind, ArchiveErrorKind::CommandForbidden);
+    assert_eq!(old_texts::archive_error_kind(&status.error.expect("a reason").text), status.error_kind);
 
     let heard = ArchiveProgress { reached: Position::new(TimelineId::FIRST, start(2)), ..begun };
     node.orders.send_modify(|order| order.plan.heard = Some(heard));
@@ -310,7 +319,7 @@ async fn a_command_that_hangs_is_named_until_it_ends() {
     node.wait_reached(1).await;
     node.set_duty(ArchiveDuty::Until(Lsn::MAX));
     let status = node.wait("the hang", |status| status.error.is_some()).await;
-    assert!(status.error.is_some_and(|error| error.starts_with("archive_command hangs: it has run for")));
+    assert!(status.error.is_some_and(|error| error.text.starts_with("archive_command hangs: it has run for")));
     std::fs::remove_file(hang).expect("removed");
     assert_eq!(node.wait("its end", |status| status.error.is_none()).await.failed, 0);
 }

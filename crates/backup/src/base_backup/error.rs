@@ -5,6 +5,7 @@ use understudy_types::Position;
 use understudy_types::text::with_causes;
 
 use crate::checkpoint::CheckpointError;
+use crate::problem::Problem;
 use crate::repository::RepositoryError;
 
 #[derive(Debug, thiserror::Error)]
@@ -49,4 +50,10 @@ pub enum BackupError {
     /// The sender violated the protocol.
     #[error("received {found}, expected {expected}: the client and the node may be of different versions")]
     Malformed { expected: &'static str, found: String },
+}
+
+impl BackupError {
+    pub fn problem(&self) -> Problem {
+        if let Self::Repository(error) = self { error.problem() } else { self.to_string().into() }
+    }
 }

@@ -88,7 +88,7 @@ impl Part {
             State::Missing => Some(RepositoryError::Missing { object: self.object() }),
             State::Damaged(why) => Some(RepositoryError::Damaged { object: self.object(), reason: why.clone() }),
             State::Unreadable(why) => {
-                Some(RepositoryError::Store { action: "read", object: self.object(), reason: why.clone() })
+                Some(RepositoryError::Store { action: "read", object: self.object(), reason: why.clone().into() })
             }
         }
     }
@@ -176,7 +176,7 @@ impl Part {
             Ok(_) => Ok(()),
             Err(BadSegment::Damaged(reason)) => Err(RepositoryError::Damaged { object, reason }),
             Err(BadSegment::TooNew(record)) => {
-                Err(RepositoryError::Store { action: "check", object, reason: record.to_string() })
+                Err(RepositoryError::Store { action: "check", object, reason: record.to_string().into() })
             }
         }
     }

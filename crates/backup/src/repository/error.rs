@@ -8,6 +8,7 @@ use understudy_types::ParseRepositoryUrlError;
 use super::lineage::ClusterSummary;
 
 use super::{Conflict, KeyError};
+use crate::problem::Problem;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RepositoryError {
@@ -31,7 +32,7 @@ pub enum RepositoryError {
         /// The URL of the object or of the repository.
         object: String,
         /// What is wrong and what to do. Never contains credentials.
-        reason: String,
+        reason: Problem,
     },
     /// Another server archives to the same place, or this cluster's directory was copied.
     #[error(
@@ -77,13 +78,39 @@ fn clusters(found: &[ClusterSummary]) -> String {
     found.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
+impl From<RepositoryError> for Problem {
+    fn from(error: RepositoryError) -> Self {
+        error.problem()
+    }
+}
+
 impl RepositoryError {
+    /// The errors that fail every use of a repository have a cause. The others concern one object or one command.
+    pub fn problem(&self) -> Problem {
+        let cause = match self {
+            Self::Store { reason, .. } => reason.cause.clone(),
+            Self::Key(error) => Some(error.cause()),
+            Self::NoArchive { .. } => Some("the archive of this cluster is missing".to_owned()),
+            Self::OtherHistory { conflict, .. } => Some(conflict.to_string()),
+            Self::Url(_) | Self::Disputed { .. } => Some(self.to_string()),
+            Self::NoCluster { .. }
+            | Self::SeveralClusters { .. }
+            | Self::Different { .. }
+            | Self::Mixed { .. }
+            | Self::Damaged { .. }
+            | Self::DamagedAccess { .. }
+            | Self::Missing { .. }
+            | Self::Io { .. } => None,
+        };
+        Problem { text: self.to_string(), cause }
+    }
+
     /// Tells a request that failed, which proves nothing, from content that cannot be decoded.
     pub(super) fn of_read(object: &str, error: &io::Error) -> Self {
         let (object, reason) = (object.to_owned(), error.to_string());
         let from_store = error.get_ref().is_some_and(|cause| cause.is::<object_store::Error>());
         if from_store || error.raw_os_error().is_some() || error.kind() == io::ErrorKind::TimedOut {
-            Self::Store { action: "read", object, reason }
+            Self::Store { action: "read", object, reason: reason.into() }
         } else {
             Self::Damaged { object, reason }
         }

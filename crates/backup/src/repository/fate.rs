@@ -275,7 +275,7 @@ impl Repository {
         requests: impl Future<Output = Result<T, RepositoryError>>,
     ) -> Result<T, RepositoryError> {
         tokio::time::timeout(PATIENCE, requests).await.unwrap_or_else(|_| {
-            let reason = format!("no answer within {PATIENCE:?}");
+            let reason = format!("no answer within {PATIENCE:?}").into();
             Err(RepositoryError::Store { action: "use", object: self.url().to_owned(), reason })
         })
     }

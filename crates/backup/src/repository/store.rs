@@ -35,6 +35,7 @@ pub(super) use self::retry::Failure;
 use self::target::Target;
 pub use self::upload::wait_for_uploads;
 use super::error::RepositoryError;
+use crate::problem::Problem;
 
 mod azure;
 mod cipher;
@@ -112,8 +113,9 @@ impl Store {
     pub fn open(url: &str, environment: impl Iterator<Item = (String, String)>) -> Result<Self, RepositoryError> {
         let parsed: RepositoryUrl = url.parse()?;
         let url = parsed.to_string();
-        let unusable = |reason| RepositoryError::Store { action: "use", object: url.clone(), reason };
-        let path = |path: &str| Path::parse(path).map_err(|error| unusable(explain(&error.into(), None)));
+        let unusable =
+            |reason| RepositoryError::Store { action: "use", object: url.clone(), reason: Problem::of_cause(reason) };
+        let path = |path: &str| Path::parse(path).map_err(|error| unusable(explain(&error.into(), None).text));
         match &parsed {
             RepositoryUrl::Directory(dir) => {
                 let permits = Arc::new(Semaphore::new(DIRECTORY_REQUESTS_MAX));
@@ -257,7 +259,7 @@ impl Store {
                 Err(RepositoryError::Missing { object: self.url_of(path) }.into())
             }
             Ok(Err(error)) => Err(failed(Cause::of(&error), explain(&error, Cloud::of_url(&self.url)))),
-            Err(limit) => Err(failed(Cause::Silence, format!("no answer within {limit:?}"))),
+            Err(limit) => Err(failed(Cause::Silence, Problem::of_cause(format!("no answer within {limit:?}")))),
         }
     }
 
@@ -316,7 +318,11 @@ impl Store {
                 "the server ignores {header}, so archived WAL could be overwritten; update the server, or choose a \
                  repository that supports conditional writes"
             );
-            return Err(RepositoryError::Store { action: "use", object: self.url.to_string(), reason });
+            return Err(RepositoryError::Store {
+                action: "use",
+                object: self.url.to_string(),
+                reason: Problem::of_cause(reason),
+            });
         }
         Ok(())
     }
@@ -332,7 +338,7 @@ impl Store {
                 return self.sync_existing(path).await.map(|()| false);
             }
             let Some(pause) = pauses.next() else {
-                let reason = "the server keeps reporting a conflict with another request".to_owned();
+                let reason = "the server keeps reporting a conflict with another request".to_owned().into();
                 return Err(RepositoryError::Store { action: "write", object: self.url_of(path), reason });
             };
             tokio::time::sleep(pause).await;

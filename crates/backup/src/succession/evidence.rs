@@ -101,7 +101,7 @@ impl Inquiry<'_> {
                 Repository::open(url, given.system_id(), Encryption::with_key_file(self.key_file))
             }
             Some(_) | None => {
-                let reason = "it is not the given repository".to_owned();
+                let reason = "it is not the given repository".to_owned().into();
                 Err(RepositoryError::Store { action: "use", object: url.to_owned(), reason })
             }
         }

@@ -92,7 +92,7 @@ impl ReceivedWal {
             Err(error) => Err(RepositoryError::Store {
                 action: "read",
                 object: path.display().to_string(),
-                reason: error.to_string(),
+                reason: error.to_string().into(),
             }),
         }
     }

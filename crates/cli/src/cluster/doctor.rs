@@ -45,7 +45,7 @@ async fn findings(client: &Client) -> anyhow::Result<(Vec<Finding>, v1::StatusRe
         answer.findings
     } else {
         let explanation = async { client.explain().await.ok().map(|why| why.summary) };
-        let backups = async { client.list_backups().await.map_err(|error| error.to_string()) };
+        let backups = async { client.list_backups().await.map_err(|error| error.to_string().into()) };
         let mut findings = examine(&status, &nodes, explanation, backups, unix_ms()).await.findings;
         let advice = "see understudy slot list and understudy subscription list";
         findings

@@ -37,8 +37,8 @@ pub(crate) async fn keep_checked(node: Arc<NodeHandles>) {
         let mut pause = if is_pinning { backoff.next_pause() } else { CHECK_INTERVAL };
         match Box::pin(check(&node, &applied.state, is_pinning, &mut poll)).await.inspect_err(|_| poll.reset()) {
             Ok(()) => node.problems.clear(Task::ArchiveKey),
-            Err(RepositoryError::Key(error)) => {
-                node.problems.set(Task::ArchiveKey, format!("the repository cannot be used: {error}"));
+            Err(error @ RepositoryError::Key(_)) => {
+                node.problems.set(Task::ArchiveKey, error.problem().context("the repository cannot be used"));
                 pause = RETRY_INTERVAL;
             }
             // The primary reports a repository that is away.

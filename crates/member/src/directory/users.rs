@@ -118,7 +118,8 @@ pub(crate) async fn keep_stored(node: Arc<NodeHandles>) {
                 Err(error) => {
                     let pause = backoff.next_pause();
                     if pause >= RETRY_REPORTED {
-                        let problem = format!("the users cannot be stored, so a restore may get older ones: {error}");
+                        let problem =
+                            error.problem().context("the users cannot be stored, so a restore may get older ones");
                         node.problems.set(Task::Users, problem);
                     }
                     pause

@@ -65,7 +65,9 @@ pub(super) async fn complete_endings(node: Arc<NodeHandles>) {
                     }
                     Ok(()) => {}
                     Err(error) => {
-                        node.problems.set(Task::Demotion, format!("the last commits cannot be handed over: {error}"))
+                        let problem =
+                            error.downcast_ref().map_or_else(|| error.to_string().into(), RepositoryError::problem);
+                        node.problems.set(Task::Demotion, problem.context("the last commits cannot be handed over"));
                     }
                 }
                 sleep(RETRY_INTERVAL).await;
@@ -104,7 +106,7 @@ async fn complete(node: &NodeHandles, ending: Ending) -> Result<(), Failure> {
         end = loop {
             match repository.note_end(ending, ended.clone()).await {
                 Ok(first) => break first.end,
-                Err(error) => node.problems.set(Task::Demotion, format!("the end cannot be recorded: {error}")),
+                Err(error) => node.problems.set(Task::Demotion, error.problem().context("the end cannot be recorded")),
             }
             sleep(RETRY_INTERVAL).await;
         };

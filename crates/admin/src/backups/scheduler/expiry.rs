@@ -3,6 +3,7 @@
 use chrono::DateTime;
 use tokio::time::Instant;
 use understudy_backup::base_backup::schedule::Schedule;
+use understudy_backup::problem::Problem;
 use understudy_backup::repository::BackupManifest;
 use understudy_types::Backoff;
 
@@ -15,7 +16,7 @@ pub(super) enum Expiry {
     /// A backup has just been made.
     Due,
     Failed {
-        why: String,
+        why: Problem,
         retry_at: Instant,
         backoff: Backoff,
     },
@@ -31,11 +32,12 @@ impl Expiry {
         if let Self::Failed { retry_at, .. } = self { Some(*retry_at) } else { None }
     }
 
-    pub fn problem(&self) -> Option<String> {
-        if let Self::Failed { why, .. } = self { Some(format!("old backups cannot be removed: {why}")) } else { None }
+    pub fn problem(&self) -> Option<Problem> {
+        let Self::Failed { why, .. } = self else { return None };
+        Some(why.clone().context("old backups cannot be removed"))
     }
 
-    pub fn fail(&mut self, why: String) {
+    pub fn fail(&mut self, why: Problem) {
         let mut backoff = if let Self::Failed { backoff, .. } = self { *backoff } else { BACKOFF };
         let retry_at = Instant::now() + backoff.next_pause();
         *self = Self::Failed { why, retry_at, backoff };

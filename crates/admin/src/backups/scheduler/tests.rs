@@ -78,7 +78,7 @@ impl Fixture {
 
     async fn check(&mut self) -> Result<(), String> {
         let view = self.views.get();
-        self.scheduler.check(&view).await
+        self.scheduler.check(&view).await.map_err(|problem| problem.text)
     }
 
     /// The number of backups after old ones were removed.
@@ -147,7 +147,7 @@ async fn an_expiry_stays_due_over_a_restart_and_a_failure_but_counts_no_later_ba
     std::fs::write(&obstacle, "").unwrap();
     for _ in 0..2 {
         fixture.scheduler.expire_if_due().await;
-        assert!(fixture.scheduler.expiry.problem().unwrap().contains("holds"));
+        assert!(fixture.scheduler.expiry.problem().unwrap().text.contains("holds"));
     }
 
     std::fs::remove_file(obstacle).unwrap();

@@ -69,7 +69,8 @@ impl Node {
 
     async fn wait_refused(&mut self, because_of: &str) {
         self.set_duty(ArchiveDuty::Until(Lsn::MAX));
-        let is_refusal = |error: &String| error.contains("holds another history") && error.contains(because_of);
+        let is_refusal =
+            |error: &Problem| error.text.contains("holds another history") && error.text.contains(because_of);
         let failed = self.status.get().failed;
         self.wait("a refusal", |status| status.failed > failed && status.error.as_ref().is_some_and(is_refusal)).await;
     }
@@ -179,7 +180,7 @@ async fn a_command_gets_a_history_that_it_has_refused_before_any_later_one() {
     let reverted = history(&[(1, 12, 3), (1, 13, 5)]);
     for history in [&reverted[..2], &reverted] {
         let refused = archive.put_history(history, data.path()).await.expect_err("refused");
-        assert!(refused.contains("00000002.history"), "{refused}");
+        assert!(refused.text.contains("00000002.history"), "{refused}");
     }
     std::fs::remove_file(stored.path().join("00000002.history")).expect("removed");
     archive.put_history(&reverted, data.path()).await.expect("stored");

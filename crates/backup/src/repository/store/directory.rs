@@ -30,7 +30,7 @@ impl Store {
             match self.list_files(root, &format!("{dir}/{name}"), after).await {
                 Ok((_, files)) => found.extend(files),
                 Err(Failure { error: RepositoryError::Store { reason, .. }, cause: Cause::Lasting }) => {
-                    found.push(Listed { name, fault: Some(reason), ..Listed::default() });
+                    found.push(Listed { name, fault: Some(reason.text), ..Listed::default() });
                 }
                 Err(failure) => return Err(failure.into()),
             }

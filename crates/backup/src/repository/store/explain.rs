@@ -5,6 +5,8 @@ use std::io;
 use understudy_types::Cloud;
 use understudy_types::text::{causes, cut, with_causes, without_credentials};
 
+use crate::problem::Problem;
+
 /// The maximum length of a reason that comes from the object store.
 const REASON_CHARS_MAX: usize = 300;
 const METADATA_ADDRESS: &str = "169.254.169.254";
@@ -32,12 +34,12 @@ pub(super) fn is_denied(error: &object_store::Error) -> bool {
 }
 
 /// Explains an error in one line. For a request to a cloud, it adds advice for what operators usually get wrong.
-pub(super) fn explain(error: &object_store::Error, cloud: Option<Cloud>) -> String {
+pub(super) fn explain(error: &object_store::Error, cloud: Option<Cloud>) -> Problem {
     let text = without_credentials(&with_causes(error));
     if let Some(cloud) = cloud
         && text.contains(METADATA_ADDRESS)
     {
-        return format!("there are no credentials: set {} for the server", credentials(cloud));
+        return Problem::of_cause(format!("there are no credentials: set {} for the server", credentials(cloud)));
     }
 
     if let Some(cause) = causes(error).find_map(|cause| cause.downcast_ref::<io::Error>()) {
@@ -45,7 +47,7 @@ pub(super) fn explain(error: &object_store::Error, cloud: Option<Cloud>) -> Stri
             Some(_) => format!("cannot reach {}: {cause}", server(&text).unwrap_or("the server")),
             None => cause.to_string(),
         };
-        return cut(&reason, REASON_CHARS_MAX);
+        return Problem { text: cut(&reason, REASON_CHARS_MAX), cause: Some(without_secrets(&cause.to_string())) };
     }
 
     let advice = match cloud {
@@ -57,7 +59,13 @@ pub(super) fn explain(error: &object_store::Error, cloud: Option<Cloud>) -> Stri
         }
         Some(_) | None => String::new(),
     };
-    format!("{}{advice}", cut(&answer(&text), REASON_CHARS_MAX))
+    // The outer errors name the request.
+    let cause = causes(error).last().map(|innermost| without_secrets(&innermost.to_string()));
+    Problem { text: format!("{}{advice}", cut(&answer(&text), REASON_CHARS_MAX)), cause }
+}
+
+fn without_secrets(cause: &str) -> String {
+    cut(&answer(&without_credentials(cause)), REASON_CHARS_MAX)
 }
 
 fn mentions(text: &str, phrases: &[&str]) -> bool {

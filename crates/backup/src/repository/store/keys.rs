@@ -97,6 +97,25 @@ pub enum KeyError {
     Unproved { url: String },
 }
 
+impl KeyError {
+    /// Leaves out the paths and URLs, which may differ between nodes.
+    pub(crate) fn cause(&self) -> String {
+        let cause = match self {
+            Self::File { reason, .. } => reason,
+            Self::NoFile => "there is no key file",
+            Self::Wrong { .. } => "the key file is wrong",
+            Self::Needed { .. } => "the repository is encrypted",
+            Self::NoKey { .. } => "the repository has no key",
+            Self::Two { .. } => "the repository has two keys",
+            Self::Lost { .. } => "no copy of the key is whole",
+            Self::Foreign { .. } => "the key belongs to another repository",
+            Self::Doubted { .. } => "the key does not open an object",
+            Self::Unproved { .. } => "nothing proves the key right",
+        };
+        cause.to_owned()
+    }
+}
+
 /// What all clones of a store know about its encryption.
 #[derive(Debug)]
 pub(super) struct Keys {
@@ -203,14 +222,14 @@ impl Store {
         let number = top.list_wrapped_keys().await?.first().map_or(0, |(number, _)| *number).saturating_add(1);
         let [first, copy] = names_of(number);
         if !top.create_raw(&first, wrapped.clone()).await? && top.read_raw(&first).await? != Some(wrapped) {
-            let reason = "another command changes the keys at the same time; run this one again".to_owned();
+            let reason = "another command changes the keys at the same time; run this one again".to_owned().into();
             return Err(RepositoryError::Store { action: "write", object: top.url_of(&first), reason });
         }
         self.mend_key().await?;
 
         let left: Vec<String> = top.list_wrapped_keys().await?.into_iter().map(|(_, name)| name).collect();
         if left != [first.clone(), copy] {
-            let reason = "the earlier keys may still open the repository; run the command again".to_owned();
+            let reason = "the earlier keys may still open the repository; run the command again".to_owned().into();
             return Err(RepositoryError::Store { action: "read", object: top.url_of(&first), reason });
         }
         Ok(())
@@ -305,7 +324,7 @@ impl Store {
             let wrapped = match self.read_raw(&name).await {
                 Ok(Some(wrapped)) => wrapped,
                 Ok(None) => {
-                    let reason = "it has just been removed; try again".to_owned();
+                    let reason = "it has just been removed; try again".to_owned().into();
                     error = RepositoryError::Store { action: "read", object: self.url_of(&name), reason };
                     continue;
                 }

@@ -48,7 +48,7 @@ impl Store {
             None => Ok(listed),
             Some(reason) => {
                 let object = self.url_of(&format!("{dir}/{}", listed.name));
-                Err(RepositoryError::Store { action: "read", object, reason })
+                Err(RepositoryError::Store { action: "read", object, reason: reason.into() })
             }
         };
         Ok(found.into_iter().map(check).collect())

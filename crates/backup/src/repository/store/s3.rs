@@ -23,7 +23,7 @@ pub(super) fn client(bucket: &str, environment: &[(String, String)]) -> Result<A
     for (key, value) in options {
         builder = builder.with_config(key, value);
     }
-    Ok(Arc::new(builder.build().map_err(|error| explain(&error, None))?))
+    Ok(Arc::new(builder.build().map_err(|error| explain(&error, None).text)?))
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "the keys of object_store are not exhaustive")]

@@ -182,3 +182,20 @@ async fn a_silent_connection_is_replaced_if_the_bucket_answers() {
     inner.set(Fault::None);
     assert_eq!(reading.await.unwrap().unwrap(), "content");
 }
+
+#[tokio::test]
+async fn requests_that_get_the_same_answer_have_one_cause_without_secrets() {
+    let xml =
+        "<Error><Code>AccessDenied</Code><Message>no</Message><SignatureProvided>hunter2</SignatureProvided></Error>";
+    for (body, expected) in [(xml, "the server answers AccessDenied: no"), ("go away ?sig=hunter2", "go away ?")] {
+        let endpoint = serve_bodies(move |_, _| (403, body.into())).await;
+        let store = bucket(&endpoint, &[]).unwrap();
+
+        let first = store.replace("a", Bytes::new()).await.unwrap_err().problem();
+        let second = store.replace("b", Bytes::new()).await.unwrap_err().problem();
+
+        assert_ne!(first.text, second.text);
+        assert_eq!(first.cause, second.cause);
+        assert!(first.cause.as_ref().is_some_and(|cause| cause.ends_with(expected)), "{first:?}");
+    }
+}
