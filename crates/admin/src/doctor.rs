@@ -5,6 +5,7 @@
 
 mod cluster;
 mod gather;
+mod kind;
 mod repository;
 mod security;
 mod slots;
@@ -22,6 +23,7 @@ use understudy_rules::health::assess::Handicap;
 use understudy_types::command_for;
 
 pub use self::gather::own_status;
+pub use self::kind::Kind;
 pub use self::repository::UNREADABLE_ADVICE;
 pub(crate) use self::security::warnings as security_warnings;
 
@@ -36,12 +38,12 @@ const DAY_SECONDS: i64 = 86_400;
 pub const WAIT_ADVICE: &str = "leave it running, and give it what it waits for: \
      see \"A node does not start or does not take part\" in docs/operate/troubleshooting.md";
 
-pub fn failure(problem: impl Into<String>, advice: impl Into<String>) -> Finding {
-    Finding { failing: true, problem: problem.into(), advice: advice.into() }
+pub fn failure(kind: Kind<'_>, problem: impl Into<String>, advice: impl Into<String>) -> Finding {
+    Finding { failing: true, problem: problem.into(), advice: advice.into(), kind: kind.to_string() }
 }
 
-pub fn risk(problem: impl Into<String>, advice: impl Into<String>) -> Finding {
-    Finding { failing: false, ..failure(problem, advice) }
+pub fn risk(kind: Kind<'_>, problem: impl Into<String>, advice: impl Into<String>) -> Finding {
+    Finding { failing: false, ..failure(kind, problem, advice) }
 }
 
 /// `nodes` has the own status of every node that answered, and `status` is the one of them that knows most. `explanation` is the
@@ -65,14 +67,14 @@ pub async fn examine(
             () if !status.fenced.is_empty() => "use the other cluster, or lift the fence: see docs/operate/sites.md".to_owned(),
             () => outage_advice(status, &explanation.await.unwrap_or_default()),
         };
-        findings.push(failure(problem, advice));
+        findings.push(failure(Kind::NoWrites, problem, advice));
     }
     findings.extend(cluster::of_nodes(status));
     findings.extend(of_verification(status));
     findings.extend(status.silent_successors.iter().map(|other| {
         let unfence = command_for(&status.system_id, format!("unfence {other}"));
         let problem = format!("cluster {other} was made from this one, and has long shown no life");
-        risk(problem, format!("if it was a drill, or is stopped permanently, run: {unfence}"))
+        risk(Kind::SilentSuccessor, problem, format!("if it was a drill, or is stopped permanently, run: {unfence}"))
     }));
     // The settings of a server without a cluster are those of the cluster whose data it has. A node that waits knows none.
     if status.recovery.is_none() && !status.members.is_empty() {
@@ -115,6 +117,7 @@ fn of_disk(status: &v1::StatusResponse) -> Option<Finding> {
         own.is_some_and(|own| cluster::has(own, Handicap::SlowDisk) || cluster::has(own, Handicap::DiskHangs));
     (flush_ms > FLUSH_MS_MAX && !is_reported).then(|| {
         risk(
+            Kind::FlushSlow,
             format!("the disk of {} is slow: a flush takes {flush_ms} ms", status.answered_by),
             "commits wait for flushes; check the disk, and what else uses it",
         )
@@ -125,6 +128,7 @@ fn of_etcd_limit(node: &str, refused: &Refused) -> Finding {
     let calls = if refused.calls == 1 { "a call".to_owned() } else { format!("{} calls, the last", refused.calls) };
     let minutes = refused.last_at.elapsed().as_secs() / 60;
     risk(
+        Kind::EtcdLimit,
         format!("the etcd port of {node} refused {calls} {minutes} min ago: {}", refused.last_message),
         "etcd does not have this limit, so check that its clients still work; see docs/reference/etcd.md",
     )
@@ -132,7 +136,7 @@ fn of_etcd_limit(node: &str, refused: &Refused) -> Finding {
 
 fn of_verification(status: &v1::StatusResponse) -> Option<Finding> {
     let v1::DataDifference { problem, advice, .. } = status.verification.as_ref()?.difference.as_ref()?;
-    Some(failure(problem, format!("understudy verify names the keys; {advice}")))
+    Some(failure(Kind::DataDiffers, problem, format!("understudy verify names the keys; {advice}")))
 }
 
 fn of_prepared(cluster: &str, prepared: &v1::PreparedStatus) -> Option<Finding> {
@@ -141,6 +145,7 @@ fn of_prepared(cluster: &str, prepared: &v1::PreparedStatus) -> Option<Finding> 
     let others = if prepared.count > 1 { format!(" (the oldest of {})", prepared.count) } else { String::new() };
     (minutes >= PREPARED_MINUTES_MAX).then(|| {
         failure(
+            Kind::OldPreparedTransaction,
             format!("the prepared transaction \"{id}\"{others} has locked its keys for {minutes} min"),
             format!(
                 "find out what its coordinator has decided, and run: {}, or {}",
@@ -158,6 +163,7 @@ fn of_clocks(nodes: &[&v1::StatusResponse]) -> Option<Finding> {
     let apart_ms = fast_ms.saturating_sub(slow_ms);
     (apart_ms > CLOCK_MS_MAX).then(|| {
         failure(
+            Kind::ClocksDiffer,
             format!("the clock of {fast} is {} s ahead of that of {slow}", apart_ms / 1_000),
             "synchronize the clocks, for example with chrony: times in logs and restores depend on them",
         )

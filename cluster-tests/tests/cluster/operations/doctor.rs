@@ -10,6 +10,8 @@ use tokio::process::Command;
 use understudy_api::v1;
 use understudy_client::{Client, Options as ClientOptions};
 
+use crate::membership::members::at;
+
 async fn doctor(client: &Client) -> Result<v1::DoctorResponse> {
     let mut answer = client.doctor().await?.context("the server lacks the call")?;
     answer.examined.sort_unstable();
@@ -24,6 +26,10 @@ async fn a_server_asks_the_other_members_and_does_without_a_frozen_one() -> Resu
     let answer = doctor(&client).await?;
     ensure!(answer.examined == cluster.names(), "{answer:?}");
     ensure!(answer.findings.iter().all(|finding| !finding.problem.contains("loopback")), "{answer:?}");
+
+    let json: serde_json::Value = serde_json::from_str(&at(&cluster, &["doctor", "-o", "json"]).await?)?;
+    let kinds: Vec<_> = json.as_array().context("a list")?.iter().map(|finding| &finding["kind"]).collect();
+    ensure!(["one_host", "no_archive"].iter().all(|kind| kinds.iter().any(|found| *found == kind)), "{json}");
 
     let frozen = cluster.names().into_iter().find(|name| *name != primary).context("a standby")?;
     cluster.freeze(&frozen)?;

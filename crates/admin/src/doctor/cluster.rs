@@ -8,7 +8,7 @@ use understudy_rules::health::assess::Handicap;
 use understudy_types::command_for;
 use understudy_types::text::bytes_text;
 
-use super::{WAIT_ADVICE, failure, risk};
+use super::{Kind, WAIT_ADVICE, failure, risk};
 
 /// A standby that is further behind is reported, in bytes.
 const LAG_MAX: u64 = 64 << 20;
@@ -55,10 +55,12 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
     match voters {
         0 => {}
         1 => findings.push(risk(
+            Kind::OneVoter,
             "there is one voter, so no other node can take over",
             "add two nodes: understudy server --name NAME --data-dir DIR --join ADDRESS",
         )),
         2 => findings.push(risk(
+            Kind::TwoVoters,
             "there are two voters, so the loss of either one stops writes",
             "add a third node, or a witness: understudy server --name NAME --data-dir DIR --join ADDRESS --witness",
         )),
@@ -67,6 +69,7 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
     let hosts: BTreeSet<&str> = status.members.iter().map(|member| host(&member.peer_address)).collect();
     if let (1, Some(host), true) = (hosts.len(), hosts.first(), voters > 1) {
         findings.push(risk(
+            Kind::OneHost,
             format!("all nodes run on {host}, so its failure stops all of them"),
             "run each node on a machine of its own",
         ));
@@ -94,6 +97,7 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
         let has_stream = matches!(member.state(), v1::MemberState::Streaming | v1::MemberState::Delayed);
         if has_relay && !member.relayed && has_stream {
             findings.push(risk(
+                Kind::UpstreamUnused,
                 format!("{name} streams from the primary, although its upstream is {}", member.upstream),
                 "the upstream must be a standby that streams, and upstreams must not form a circle; see the log of the node",
             ));
@@ -103,6 +107,7 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
         let lag_bytes = member.lag_bytes.saturating_sub(held_back);
         if is_well && lag_bytes > LAG_MAX && member.role() == v1::MemberRole::Standby {
             findings.push(failure(
+                Kind::StandbyBehind,
                 format!("{name} is {} behind the primary", bytes_text(lag_bytes)),
                 "compare its disk and network with those of the primary; see understudy replication",
             ));
@@ -113,18 +118,21 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
             .filter(|free| *free < 2 * member.disk_reserve_bytes && !has(member, Handicap::DiskFull))
         {
             findings.push(failure(
+                Kind::DiskAlmostFull,
                 format!("the disk of {name} has only {} free", bytes_text(free)),
                 "free some space or enlarge the disk; below the reserve, writes are refused",
             ));
         }
         if member.flush_stuck.is_some_and(|stuck| stuck.seconds > 0) && !has(member, Handicap::DiskHangs) {
             findings.push(failure(
+                Kind::FlushStuck,
                 format!("the disk of {name} does not finish its writes"),
                 Handicap::DiskHangs.advice(false),
             ));
         }
         if member.newest_version != 0 && member.newest_version < status.newest_version {
             findings.push(failure(
+                Kind::OldBinary,
                 format!("the binary of {name} is older than that of {}", status.answered_by),
                 format!(
                     "install the new one there, and run: {}",
@@ -142,12 +150,14 @@ fn of_margin(status: &v1::StatusResponse, voters: usize) -> Option<Finding> {
     let is_alone = status.sync.as_ref().is_some_and(|sync| sync.acks == 0 && sync.mode() != v1::SyncMode::Async);
     if status.writable && status.members.len() > 1 && is_alone {
         return Some(risk(
+            Kind::NoSyncStandby,
             "commits wait for no standby, so if the primary fails, no other node can take over without a loss",
             "see understudy sync; synchronous_standby_names names the standbys",
         ));
     }
     (status.writable && voters > 2 && status.tolerates_for_writes == 0 && !status.failover_off).then(|| {
         risk(
+            Kind::NoFailureTolerated,
             "the failure of one more node could stop writes",
             "understudy why says what keeps a standby from taking over, and understudy sync which ones commits need",
         )
@@ -158,7 +168,7 @@ fn of_sites(status: &v1::StatusResponse, voters: usize) -> Vec<Finding> {
     if !status.site_losses.is_empty() {
         let costly = status.site_losses.iter().filter(|loss| !loss.advice.is_empty());
         return costly
-            .map(|loss| risk(format!("without site {}, {}", loss.site, loss.outcome), &loss.advice))
+            .map(|loss| risk(Kind::SiteNeeded, format!("without site {}, {}", loss.site, loss.outcome), &loss.advice))
             .collect();
     }
 
@@ -172,6 +182,7 @@ fn of_sites(status: &v1::StatusResponse, voters: usize) -> Vec<Finding> {
     let needed = largest.filter(|site| voters > 2 && sites.len() > 1 && 2 * on_site(site) >= voters);
     Vec::from_iter(needed.map(|site| {
         risk(
+            Kind::SiteNeeded,
             format!("{} of {voters} voters are on site {site}, so its failure stops writes", on_site(site)),
             "distribute the nodes, or add a witness elsewhere, so that no site has half of the voters",
         )
@@ -185,7 +196,7 @@ fn of_health(status: &v1::StatusResponse, member: &v1::MemberStatus) -> Vec<Find
         // Handicaps with the same remedy have the same cause.
         let finding = |same: &[v1::Handicap]| {
             let problems: Vec<&str> = same.iter().map(|handicap| handicap.problem.as_str()).collect();
-            failure(format!("{name}: {}", problems.join("; ")), &same[0].advice)
+            failure(Kind::Handicap(&same[0].name), format!("{name}: {}", problems.join("; ")), &same[0].advice)
         };
         return member.handicaps.chunk_by(|one, next| one.advice == next.advice).map(finding).collect();
     }
@@ -208,19 +219,26 @@ fn of_health(status: &v1::StatusResponse, member: &v1::MemberStatus) -> Vec<Find
             command_for(&status.system_id, format!("members replace {name}"))
         ),
     };
-    vec![failure(describe(member), advice)]
+    let kind = match () {
+        () if member.waiting => Kind::NodeWaits,
+        () if is_heard(member) => Kind::MemberNotWorking,
+        () => Kind::MemberUnreachable,
+    };
+    vec![failure(kind, describe(member), advice)]
 }
 
 pub(super) fn of_settings(status: &v1::StatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     if !status.sync_problem.is_empty() {
         findings.push(failure(
+            Kind::StandbyNamesUnmet,
             status.sync_problem.clone(),
             "change synchronous_standby_names, or add nodes; @other_site needs the setting site on every server",
         ));
     }
     if status.async_lag.is_none() && status.sync.as_ref().is_some_and(|sync| sync.mode() == v1::SyncMode::Async) {
         findings.push(risk(
+            Kind::AsyncMode,
             "sync_mode is async, so a failover may lose acknowledged commits",
             format!(
                 "if that matters, set max_async_lag, or run: {}",
@@ -230,12 +248,14 @@ pub(super) fn of_settings(status: &v1::StatusResponse) -> Vec<Finding> {
     }
     if status.failover_off {
         findings.push(failure(
+            Kind::FailoverOff,
             "automatic failover is off",
             format!("after the maintenance, run: {}", command_for(&status.system_id, "resume")),
         ));
     }
     if status.archive.is_none() {
         findings.push(risk(
+            Kind::NoArchive,
             "WAL is not archived, so the loss of all nodes loses everything",
             "set archive_url to a bucket or a directory that all nodes can reach: see docs/operate/backup.md",
         ));

@@ -17,7 +17,7 @@ use understudy_rules::access::{Caller, Need};
 use understudy_subscriber::Workers;
 use understudy_types::{NodeId, WatchExt, unix_ms};
 
-use super::{examine, of_etcd_limit, risk, slots, subscriptions};
+use super::{Kind, examine, of_etcd_limit, risk, slots, subscriptions};
 use crate::Admin;
 use crate::ask::{Asked, QUICK, ask_others};
 use crate::backups::Backups;
@@ -64,6 +64,7 @@ impl Admin {
             match answer {
                 Ok(answer) => answers.extend(answer),
                 Err(why) if node.view.get().health.runs(id) => answers[0].findings.push(risk(
+                    Kind::MemberNotExamined,
                     format!("the clock, the disk and the tasks of {} were not examined, because it {why}", member.name),
                     "run understudy doctor again; if this stays, check the load of that node and the network to its peer port",
                 )),

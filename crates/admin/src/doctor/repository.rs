@@ -9,7 +9,7 @@ use understudy_backup::problem::Problem;
 use understudy_member::tasks::Task;
 use understudy_types::{RepositoryUrl, command_for};
 
-use super::{DAY_SECONDS, failure, risk, security, tasks};
+use super::{DAY_SECONDS, Kind, failure, risk, security, tasks};
 
 const BACKUP_DAYS_MAX: i64 = 7;
 
@@ -112,7 +112,7 @@ pub(super) async fn of(
     } else {
         findings.extend(health.and_then(of_health));
     }
-    findings.extend(unreadable.iter().map(|why| failure(*why, UNREADABLE_ADVICE)));
+    findings.extend(unreadable.iter().map(|why| failure(Kind::BackupUnreadable, *why, UNREADABLE_ADVICE)));
     let exposed = listed.iter().flatten().flat_map(|list| &list.exposed_directories);
     findings.extend(exposed.map(|directory| security::of_exposed(directory)));
 
@@ -132,7 +132,7 @@ pub(super) async fn of(
     };
     let meanwhile = if keeps_wal { ", and keep the WAL until their disks are full" } else { "" };
     let advice = format!("{check}; the nodes try again automatically{meanwhile}");
-    failures.problem().map(|problem| failure(problem, advice)).into_iter().chain(findings).collect()
+    failures.problem().map(|problem| failure(Kind::ArchiveFails, problem, advice)).into_iter().chain(findings).collect()
 }
 
 fn of_health(health: &v1::RepositoryHealth) -> Option<Finding> {
@@ -140,18 +140,25 @@ fn of_health(health: &v1::RepositoryHealth) -> Option<Finding> {
     if health.failing {
         let advice = "the primary stores it again or makes a new backup; if this stays, check the storage of the repository, and run: \
                       understudy backup verify";
-        return Some(failure(format!("the newest backup may not restore the latest commits: {problem}"), advice));
+        return Some(failure(
+            Kind::LatestNotRestorable,
+            format!("the newest backup may not restore the latest commits: {problem}"),
+            advice,
+        ));
     }
 
     let advice = "\"understudy backup list\" shows what can be restored; this ends when the older backups expire";
-    (health.problems > 0).then(|| risk(format!("some earlier moments cannot be restored safely: {problem}"), advice))
+    (health.problems > 0).then(|| {
+        risk(Kind::EarlierNotRestorable, format!("some earlier moments cannot be restored safely: {problem}"), advice)
+    })
 }
 
 pub(super) fn of_backups(cluster: &str, backups: &[v1::BackupInfo], now_ms: i64) -> Option<Finding> {
     let create = format!("run: {}; for regular backups, set backup_schedule", command_for(cluster, "backup create"));
     let Some(newest) = backups.iter().filter_map(|backup| backup.end_time).map(|time| time.seconds).max() else {
-        return Some(failure("there is no base backup, so the archive cannot be restored", create));
+        return Some(failure(Kind::NoBackup, "there is no base backup, so the archive cannot be restored", create));
     };
     let days = (now_ms / 1_000 - newest) / DAY_SECONDS;
-    (days >= BACKUP_DAYS_MAX).then(|| failure(format!("the newest base backup is {days} days old"), create))
+    (days >= BACKUP_DAYS_MAX)
+        .then(|| failure(Kind::OldBackup, format!("the newest base backup is {days} days old"), create))
 }

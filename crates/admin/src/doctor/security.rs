@@ -8,7 +8,7 @@ use understudy_api::status::missing_protection;
 use understudy_api::v1::{self, Finding};
 use understudy_types::{command_for, quoted};
 
-use super::{DAY_SECONDS, failure, risk};
+use super::{DAY_SECONDS, Kind, failure, risk};
 
 /// A certificate is reported this long before it expires, but only in the last third of its lifetime.
 const NOTICE_MS_MAX: i64 = 30 * DAY_SECONDS * 1_000;
@@ -16,13 +16,15 @@ const NOTICE_MS_MAX: i64 = 30 * DAY_SECONDS * 1_000;
 pub(super) fn of(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
     let advice =
         "whoever reaches these ports may read or change data; set up TLS and users as in docs/operate/security.md";
-    let mut findings: Vec<Finding> = warnings(status).into_iter().map(|warning| risk(warning, advice)).collect();
+    let mut findings: Vec<Finding> =
+        warnings(status).into_iter().map(|warning| risk(Kind::PortsUnprotected, warning, advice)).collect();
     let optional_tls = grouped(status, |security| {
         matches!(security.tls_mode(), v1::TlsMode::Allow | v1::TlsMode::Prefer).then(|| security.tls_mode())
     });
     findings.extend(optional_tls.into_iter().map(|(mode, names)| {
         let next = if mode == v1::TlsMode::Allow { "prefer, and after that require," } else { "require" };
         risk(
+            Kind::TlsOptional,
             format!("tls_mode is {mode} on {}, so connections without TLS are accepted", names.join(", ")),
             format!(
                 "set tls_mode to {next} on every node, with: {}",
@@ -34,6 +36,7 @@ pub(super) fn of(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
         |security: &v1::NodeSecurity| (security.peer_port_open && security.allow_open_peer_port).then_some(());
     findings.extend(grouped(status, insists).into_values().filter(|_| status.access_enabled).map(|names| {
         risk(
+            Kind::PeerPortOpen,
             format!("the peer port is open on {}, so whoever reaches it bypasses users and roles", names.join(", ")),
             "require TLS and remove allow_open_peer_port, or let a firewall admit only the members",
         )
@@ -41,6 +44,7 @@ pub(super) fn of(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
     // A server without a cluster cannot change its users.
     if status.access_enabled && status.lenient_rights && status.recovery.is_none() {
         findings.push(risk(
+            Kind::LenientRights,
             "strict rights are off: leases and prepared transactions outlast grants, and the role replication skips host rules",
             format!("check your programs against \"Strict rights\" in docs/operate/security.md, and run: {}", command_for(&status.system_id, "access strict")),
         ));
@@ -48,6 +52,7 @@ pub(super) fn of(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
     findings.extend(of_certificates(status, now_ms));
     for (problem, names) in grouped(status, |security| Some(security.tls_problem.clone()).filter(|it| !it.is_empty())) {
         findings.push(failure(
+            Kind::TlsFilesUnusable,
             format!("the TLS files of {} have a problem: {problem}", names.join(", ")),
             "put the earlier files back, or make new ones, before the next restart; the server reads them automatically",
         ));
@@ -57,6 +62,7 @@ pub(super) fn of(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
 
 pub(super) fn of_exposed(directory: &str) -> Finding {
     risk(
+        Kind::RepositoryExposed,
         format!("every account that reaches {directory} can read the backups and the WAL in it"),
         format!("as its owner, run: chmod o-rwx {}", quoted(directory)),
     )
@@ -93,17 +99,17 @@ fn of_certificates(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
     let own = grouped(status, |security| due_ms(security.certificates.first()?, now_ms));
     let authorities =
         grouped(status, |security| security.certificates.iter().skip(1).filter_map(|ca| due_ms(ca, now_ms)).min());
-    let finding = |what: &str, advice: &str, (expires_ms, names): (i64, Vec<&str>)| {
+    let finding = |kind: Kind<'_>, what: &str, advice: &str, (expires_ms, names): (i64, Vec<&str>)| {
         let (names, time) = (names.join(", "), convert::timestamp_from_millis(expires_ms));
         match expires_ms <= now_ms {
-            true => failure(format!("the {what} of {names} expired at {time}"), advice),
-            false => risk(format!("the {what} of {names} expires at {time}"), advice),
+            true => failure(kind, format!("the {what} of {names} expired at {time}"), advice),
+            false => risk(kind, format!("the {what} of {names} expires at {time}"), advice),
         }
     };
     let renew = "renew it, for example with understudy cert node NAME --force; the server reads the new files without a restart";
     let rotate = "add a new CA to the CA file of every server and client, and then replace all certificates";
-    let own = own.into_iter().map(|due| finding("certificate", renew, due));
-    own.chain(authorities.into_iter().map(|due| finding("CA", rotate, due))).collect()
+    let own = own.into_iter().map(|due| finding(Kind::CertificateExpires, "certificate", renew, due));
+    own.chain(authorities.into_iter().map(|due| finding(Kind::CaExpires, "CA", rotate, due))).collect()
 }
 
 /// When the certificate expires, if it is time to report that.

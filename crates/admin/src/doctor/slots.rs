@@ -9,7 +9,7 @@ use understudy_rules::retention::WalStatus;
 use understudy_types::text::bytes_text;
 use understudy_types::{SystemId, command_for};
 
-use super::{failure, risk};
+use super::{Kind, failure, risk};
 
 /// A slot that is idle for this long and keeps this much WAL may be forgotten.
 const IDLE_MAX: Duration = Duration::from_secs(600);
@@ -27,7 +27,7 @@ pub(super) fn of(own: SystemId, SlotReport { name, slot, status, usage }: &SlotR
     });
     let lost = |cause: &str| {
         let advice = resync.clone().unwrap_or_else(|| format!("run: {drop}; its consumer must copy the data again"));
-        failure(format!("slot {name} is lost: {cause}"), advice)
+        failure(Kind::SlotLost, format!("slot {name} is lost: {cause}"), advice)
     };
     let retained = bytes_text(status.retained_bytes);
     let catch_up = "let its consumer catch up and confirm, or raise max_slot_wal_keep_size if the disks have room";
@@ -35,17 +35,25 @@ pub(super) fn of(own: SystemId, SlotReport { name, slot, status, usage }: &SlotR
         (Some(Lost::WalRemoved), _) => lost("its WAL exceeded max_slot_wal_keep_size or the free space"),
         (Some(Lost::IdleTimeout), _) => lost("it had no consumer for idle_replication_slot_timeout"),
         (Some(Lost::Restored), _) => risk(
+            Kind::SlotRestored,
             format!("slot {name} belongs to the cluster from whose data this one was restored"),
             resync.clone().unwrap_or_else(|| format!("it keeps no WAL and cannot be used here; run: {drop}")),
         ),
-        (None, _) if status.wal_status == WalStatus::Unreserved => {
-            failure(format!("slot {name} needs {retained} of WAL, which is not kept any more"), catch_up)
-        }
+        (None, _) if status.wal_status == WalStatus::Unreserved => failure(
+            Kind::SlotAtRisk,
+            format!("slot {name} needs {retained} of WAL, which is not kept any more"),
+            catch_up,
+        ),
         (None, _) if status.is_at_risk => {
             let safe = bytes_text(status.safe_bytes);
-            failure(format!("slot {name} keeps {retained} of WAL, and may be lost after {safe} more"), catch_up)
+            failure(
+                Kind::SlotAtRisk,
+                format!("slot {name} keeps {retained} of WAL, and may be lost after {safe} more"),
+                catch_up,
+            )
         }
         (None, Usage::Idle(idle)) if *idle >= IDLE_MAX && status.retained_bytes > IDLE_RETAINED_BYTES_MAX => risk(
+            Kind::SlotIdle,
             format!("slot {name} has had no consumer for {} min, and keeps {retained} of WAL", idle.as_secs() / 60),
             format!("start its consumer; if the slot is not needed any more, run: {drop}"),
         ),

@@ -5,12 +5,13 @@ use understudy_api::v1::{self, Finding};
 use understudy_types::command_for;
 use understudy_types::text::bytes_text;
 
-use super::{failure, risk};
+use super::{Kind, failure, risk};
 
 pub(super) fn of(status: &v1::StatusResponse) -> Vec<Finding> {
     let holds_while_away = |member: &&v1::MemberStatus| member.history_held_from_lsn > 0 && !is_heard(member);
     let of_hold = |member: &v1::MemberStatus| {
         risk(
+            Kind::HistoryHeld,
             format!("old versions are kept for a scan on {}, which takes no part, so the stores grow", member.name),
             "bring the node back or remove it; otherwise this ends after max_standby_streaming_delay",
         )
@@ -22,17 +23,20 @@ pub(super) fn of(status: &v1::StatusResponse) -> Vec<Finding> {
 fn of_async_lag(cluster: &str, lag: &v1::AsyncLagStatus) -> Vec<Finding> {
     let limit = &lag.limit;
     let mut findings = vec![risk(
+        Kind::AsyncMode,
         format!("sync_mode is async, so a failover may lose acknowledged commits, up to max_async_lag ({limit})"),
         format!("if that is too much, lower it, or run: {}", command_for(cluster, "config set sync_mode=preferred")),
     )];
     if lag.exceeds_max_lag_on_failover {
         findings.push(risk(
+            Kind::AsyncLagBlocksFailover,
             format!("max_async_lag ({limit}) allows more lag than max_lag_on_failover, so a failover may be blocked"),
             "raise max_lag_on_failover, or lower max_async_lag",
         ));
     }
     if lag.held_commits > 0 {
         findings.push(failure(
+            Kind::AsyncLagHoldsCommits,
             format!("max_async_lag ({limit}) holds commits back: the standbys lack {}", bytes_text(lag.lag_bytes)),
             "see understudy replication; to accept a larger loss in a failover, raise the setting or set it to 0",
         ));

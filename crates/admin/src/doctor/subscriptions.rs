@@ -3,7 +3,7 @@
 use understudy_api::v1::{self, Finding, SubscriptionState};
 use understudy_types::{SystemId, command_for};
 
-use super::{failure, risk};
+use super::{Kind, failure, risk};
 
 pub(super) fn of(cluster: SystemId, subscription: &v1::Subscription) -> impl Iterator<Item = Finding> {
     let v1::Subscription { name, reason, conflicts, stale_changes, .. } = subscription;
@@ -12,6 +12,7 @@ pub(super) fn of(cluster: SystemId, subscription: &v1::Subscription) -> impl Ite
 
     let state = match subscription.state() {
         SubscriptionState::Stopped => Some(failure(
+            Kind::SubscriptionStopped,
             format!("subscription {name} has stopped: {reason}"),
             format!(
                 "run: {resync}; or, once the cause is gone: {resume}; \
@@ -19,11 +20,13 @@ pub(super) fn of(cluster: SystemId, subscription: &v1::Subscription) -> impl Ite
             ),
         )),
         SubscriptionState::Waiting => Some(failure(
+            Kind::SubscriptionWaits,
             format!("subscription {name} waits: {reason}"),
             "check that the source accepts writes, and that this primary reaches it with the subscription's user and files; \
              the subscription continues automatically, unless the source's max_slot_wal_keep_size is reached first",
         )),
         SubscriptionState::Paused => Some(risk(
+            Kind::SubscriptionPaused,
             format!("subscription {name} is paused, so the source keeps WAL for it"),
             format!("run: {resume}"),
         )),
@@ -32,6 +35,7 @@ pub(super) fn of(cluster: SystemId, subscription: &v1::Subscription) -> impl Ite
     let conflicts = (*conflicts > 0).then(|| {
         let writes = if *conflicts == 1 { "1 write has".to_owned() } else { format!("{conflicts} writes have") };
         risk(
+            Kind::SubscriptionConflicts,
             format!("in subscription {name}, {writes} lost a conflict"),
             format!(
                 "write each key in one cluster only; to see the values, run: understudy subscription conflicts {name}"
@@ -40,6 +44,7 @@ pub(super) fn of(cluster: SystemId, subscription: &v1::Subscription) -> impl Ite
     });
     let stale = (*stale_changes > 0).then(|| {
         failure(
+            Kind::SubscriptionStale,
             format!("subscription {name} has stale copies, and has dropped {stale_changes} of the source's changes"),
             format!("run: {resync}"),
         )

@@ -6,7 +6,7 @@ use understudy_api::v1::{self, Finding};
 use understudy_member::tasks::Task;
 use understudy_types::command_for;
 
-use super::failure;
+use super::{Kind, failure};
 
 pub(super) enum Remedy {
     Advice(String),
@@ -67,17 +67,16 @@ pub(super) fn remedy(task: Option<Task>, cluster: &str, restarted: &str) -> Reme
 pub(super) fn of(cluster: &str, nodes: &[&v1::StatusResponse]) -> Vec<Finding> {
     let mut groups = BTreeMap::new();
     for (node, task, found) in all(nodes) {
-        let problem = found.problem.as_str();
         // The members may have learnt of the same successor in different ways.
-        let cause = if task == Some(Task::Successor) { "" } else { problem };
-        groups.entry((task, cause)).or_insert((problem, BTreeSet::new())).1.insert(node);
+        let cause = if task == Some(Task::Successor) { "" } else { &found.problem };
+        groups.entry((task, cause)).or_insert((found, BTreeSet::new())).1.insert(node);
     }
 
     let mut findings = Vec::new();
-    for ((task, _), (problem, names)) in groups {
+    for ((task, _), (found, names)) in groups {
         let restarted = names.first().filter(|_| names.len() == 1).unwrap_or(&"--rolling");
         if let Remedy::Advice(advice) = remedy(task, cluster, restarted) {
-            findings.push(failure(on(&names, problem), advice));
+            findings.push(failure(Kind::Task(&found.task), on(&names, &found.problem), advice));
         }
     }
     findings

@@ -87,7 +87,7 @@ fn a_costly_loss_of_a_site_is_a_risk_and_no_failure() {
         ..v1::SiteLoss::default()
     };
     let status = v1::StatusResponse { site_losses: vec![loss("east", "add a node"), loss("west", "")], ..healthy() };
-    assert_eq!(of_nodes(&status), [risk("without site east, writes stop", "add a node")]);
+    assert_eq!(of_nodes(&status), [risk(Kind::SiteNeeded, "without site east, writes stop", "add a node")]);
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn a_lost_majority_is_one_finding_and_a_wait_is_a_cause_of_its_own() {
     assert!(advice.starts_with("bring back") && advice.ends_with("; or recover"), "{advice}");
 
     understudy_api::status::show_waiting(&mut status.members[1], "it needs c");
-    assert_eq!(of_nodes(&status), [failure("b runs, but waits: it needs c", WAIT_ADVICE)]);
+    assert_eq!(of_nodes(&status), [failure(Kind::NodeWaits, "b runs, but waits: it needs c", WAIT_ADVICE)]);
 }
 
 #[test]
@@ -276,4 +276,25 @@ fn causes_group_problems_whatever_their_words_and_also_with_those_of_an_old_serv
         only_finding(&[&a, &reworded, &other_cause, &old]).problem,
         "on a and b and d, cannot write 1: 403: denied; on c, cannot write 3: 401: denied"
     );
+}
+
+#[test]
+fn each_finding_has_the_kind_of_its_problem() {
+    let kinds = |change: &dyn Fn(&mut v1::StatusResponse)| {
+        let mut status = healthy();
+        change(&mut status);
+        let findings = examined(&[&status], Ok(Default::default()));
+        findings.into_iter().map(|finding| finding.kind).collect::<Vec<_>>()
+    };
+    let full = v1::Handicap { name: "disk_full".to_owned(), ..Default::default() };
+
+    assert_eq!(kinds(&|it| it.writable = false), ["no_writes"]);
+    assert_eq!(kinds(&|it| it.members.truncate(1)), ["one_voter"]);
+    assert_eq!(kinds(&|it| it.members[1].set_state(v1::MemberState::Unreachable)), ["member_unreachable"]);
+    assert_eq!(kinds(&|it| it.members[1].set_state(v1::MemberState::Seeding)), ["member_not_working"]);
+    assert_eq!(kinds(&|it| it.members[1].handicaps.push(full.clone())), ["handicap_disk_full"]);
+    assert_eq!(kinds(&|it| it.archive = None), ["no_archive"]);
+    assert_eq!(kinds(&|it| *it = with_archive(healthy(), "s3://bucket", "denied")), ["archive_fails", "no_backup"]);
+    assert_eq!(kinds(&|it| *it = with_task("a", "hook", "it failed")), ["task_hook"]);
+    assert_eq!(kinds(&|it| *it = with_task("a", "later", "it failed")), ["task_later"]);
 }

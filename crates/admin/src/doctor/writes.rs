@@ -3,6 +3,8 @@
 use understudy_api::convert;
 use understudy_api::v1::{self, Finding};
 
+use super::Kind;
+
 /// A batch job ordinarily waits a little.
 const RISK_SECONDS: u64 = 2;
 const FAILURE_SECONDS: u64 = 10;
@@ -11,6 +13,7 @@ pub(super) fn of(queue: &v1::WriteQueueStatus) -> Option<Finding> {
     let seconds = convert::duration(queue.oldest_wait?)?.as_secs();
     let v1::WriteQueueStatus { writes, cause, heaviest_client, .. } = queue;
     (seconds >= RISK_SECONDS).then(|| Finding {
+        kind: Kind::WritesWait.to_string(),
         failing: seconds >= FAILURE_SECONDS,
         problem: format!("writes have waited for up to {seconds} s ({writes} in the queue), because {cause}"),
         advice: format!(

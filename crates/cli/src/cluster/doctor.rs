@@ -2,7 +2,7 @@
 //! set up.
 
 use futures::future::try_join;
-use understudy_admin::doctor::{WAIT_ADVICE, examine, failure, risk};
+use understudy_admin::doctor::{Kind, WAIT_ADVICE, examine, failure, risk};
 use understudy_api::status::{is_heard, own_wait};
 use understudy_api::v1::{self, Finding};
 use understudy_client::{Client, ClientError, NodeAnswer, preferred_status};
@@ -48,8 +48,11 @@ async fn findings(client: &Client) -> anyhow::Result<(Vec<Finding>, v1::StatusRe
         let backups = async { client.list_backups().await.map_err(|error| error.to_string().into()) };
         let mut findings = examine(&status, &nodes, explanation, backups, unix_ms()).await.findings;
         let advice = "see understudy slot list and understudy subscription list";
-        findings
-            .push(risk("slots and subscriptions were not examined, because no server could ask all members", advice));
+        findings.push(risk(
+            Kind::SlotsNotExamined,
+            "slots and subscriptions were not examined, because no server could ask all members",
+            advice,
+        ));
         findings
     };
 
@@ -76,9 +79,14 @@ fn of_reach(status: &v1::StatusResponse, answers: &[NodeAnswer<v1::StatusRespons
             if !statuses(answers).any(|node| node.relays) {
                 advice += &format!(", and run: {}", command_for(&status.system_id, "config set forward_to_primary=on"));
             }
-            failure(format!("{problem}; {} is the primary, so this client cannot write", status.primary), advice)
+            failure(
+                Kind::ClientCannotReach,
+                format!("{problem}; {} is the primary, so this client cannot write", status.primary),
+                advice,
+            )
         } else {
             risk(
+                Kind::ClientCannotReach,
                 problem,
                 format!("{check}; clients cannot write while they do not reach the primary, also after a failover"),
             )
@@ -89,7 +97,8 @@ fn of_reach(status: &v1::StatusResponse, answers: &[NodeAnswer<v1::StatusRespons
         statuses(answers).filter(|it| it.answered_by != status.answered_by && !has_member(status, &it.answered_by))
     {
         findings.extend(
-            own_wait(node).map(|why| risk(format!("{} runs, but waits: {why}", node.answered_by), WAIT_ADVICE)),
+            own_wait(node)
+                .map(|why| risk(Kind::NodeWaits, format!("{} runs, but waits: {why}", node.answered_by), WAIT_ADVICE)),
         );
     }
     findings
@@ -113,7 +122,7 @@ mod tests {
     use super::*;
 
     fn finding(failing: bool, problem: &str, advice: &str) -> Finding {
-        Finding { failing, problem: problem.to_owned(), advice: advice.to_owned() }
+        Finding { failing, problem: problem.to_owned(), advice: advice.to_owned(), kind: "k".to_owned() }
     }
 
     #[test]
@@ -168,6 +177,6 @@ mod tests {
     #[test]
     fn json_is_a_list_of_findings() {
         let json = serde_json::to_string(&[finding(true, "a", "b")]).expect("JSON");
-        assert_eq!(json, r#"[{"failing":true,"problem":"a","advice":"b"}]"#);
+        assert_eq!(json, r#"[{"failing":true,"problem":"a","advice":"b","kind":"k"}]"#);
     }
 }
