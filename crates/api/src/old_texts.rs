@@ -1,4 +1,4 @@
-//! The only place that reads the words of Understudy's own messages.
+//! Reads facts from the messages of old servers.
 //!
 //! Servers before 0.5.0 send these facts only as text. Read a fact through the function that prefers its value, such as
 //! [`RpcError::without_advice`]. The texts here are released, so they are copies, and must not follow a later change of a message.

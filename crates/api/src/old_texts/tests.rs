@@ -1,6 +1,7 @@
 //! The texts here are those that released servers send. Never change one.
 
 use super::*;
+use crate::error::RETRY_ADVICE;
 
 const REFUSED: &str = "a failover is not possible now, and nothing was changed: ";
 const LOSS: &str = "no node can be promoted to timeline 2 yet: only the old primary has all acknowledged commits: bring back n1; \
@@ -46,6 +47,12 @@ fn a_node_that_is_not_ready_is_recognized_in_a_list_of_answers() {
     assert!(mentions_not_ready(released));
     assert!(mentions_not_ready(&RpcError::not_ready("the request", "it is starting").message));
     assert!(!mentions_not_ready("b:2: refused"));
+}
+
+/// The client and the forwarder remove it from the messages of servers of all versions.
+#[test]
+fn the_advice_to_retry_a_commit_keeps_its_words() {
+    assert_eq!(RETRY_ADVICE, "; to find out whether it was written, send it again with the same request id");
 }
 
 #[test]
