@@ -276,10 +276,9 @@ fn read(keys: &KeyRange) -> KeyUse<'_> {
 }
 
 /// A user with grants for some keys needs a narrower selection, and no further grant.
-fn advise(mut error: RpcError, keys: &KeyRange) -> RpcError {
+fn advise(error: RpcError, keys: &KeyRange) -> RpcError {
     if error.reason == Reason::PermissionDenied && keys.as_single().is_none() {
-        let cause = error.message.rsplit_once("; ").map_or(error.message.as_str(), |(cause, _)| cause);
-        error.message = format!("{cause}; select only the user's own keys with --prefix, or ask an admin");
+        return error.with_advice("select only the user's own keys with --prefix, or ask an admin");
     }
     error
 }
@@ -291,4 +290,27 @@ fn refused(message: impl Into<String>) -> RpcError {
 
 fn failed(error: impl std::error::Error) -> RpcError {
     refused(understudy_types::text::with_causes(&error))
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_member::view::denial;
+    use understudy_rules::access::Denied;
+
+    use super::*;
+
+    #[test]
+    fn a_user_without_a_grant_for_a_range_is_told_to_select_less() {
+        let denied = Denied::Keys { user: "app".parse().unwrap(), what: "read \"a; b\"".to_owned() };
+        let message = |keys: KeyRange| advise(denial("an undo", &denied), &keys).message;
+
+        assert_eq!(
+            message(KeyRange::default()),
+            "an undo is refused: user app may not read \"a; b\"; select only the user's own keys with --prefix, or ask an admin"
+        );
+        assert_eq!(
+            message(KeyRange { start: "a".into(), end: Some("a\0".into()) }),
+            "an undo is refused: user app may not read \"a; b\"; an admin can grant that to one of the user's roles"
+        );
+    }
 }

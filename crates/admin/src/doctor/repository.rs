@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use understudy_api::v1::{self, Finding};
-use understudy_backup::archive::COMMAND_FORBIDDEN;
+use understudy_api::old_texts;
+use understudy_api::status::archive_error_kind;
+use understudy_api::v1::{self, ArchiveErrorKind, Finding};
+use understudy_backup::problem::Problem;
 use understudy_member::tasks::Task;
 use understudy_types::{RepositoryUrl, command_for};
 
-use super::{DAY_SECONDS, failure, risk, security, tasks};
+use super::{DAY_SECONDS, Kind, failure, risk, security, tasks};
 
 const BACKUP_DAYS_MAX: i64 = 7;
 
@@ -19,21 +21,28 @@ pub const UNREADABLE_ADVICE: &str = "repair the file or the access to it, and de
 #[derive(Default)]
 struct Failures<'a> {
     /// The first problem of each cause, and the nodes that have met that cause.
-    causes: Vec<(String, BTreeSet<&'a str>)>,
+    causes: Vec<(Problem, BTreeSet<&'a str>)>,
     affected: BTreeSet<&'static str>,
 }
 
-/// Each check puts its own action and object before the same error.
-fn cause_of(problem: &str) -> &str {
-    problem.rsplit_once(": ").map_or(problem, |(_, cause)| cause)
+/// A problem from two fields of a status.
+fn reported(text: &str, cause: &str) -> Problem {
+    Problem { text: text.to_owned(), cause: (!cause.is_empty()).then(|| cause.to_owned()) }
+}
+
+fn have_same_cause(one: &Problem, other: &Problem) -> bool {
+    match (&one.cause, &other.cause) {
+        (Some(one), Some(other)) => one == other,
+        (None, _) | (_, None) => old_texts::cause_of(&one.text) == old_texts::cause_of(&other.text),
+    }
 }
 
 impl<'a> Failures<'a> {
-    fn index_of(&self, problem: &str) -> Option<usize> {
-        self.causes.iter().position(|(known, _)| cause_of(known) == cause_of(problem))
+    fn index_of(&self, problem: &Problem) -> Option<usize> {
+        self.causes.iter().position(|(known, _)| have_same_cause(known, problem))
     }
 
-    fn add(&mut self, node: Option<&'a str>, work: &'static str, problem: String) {
+    fn add(&mut self, node: Option<&'a str>, work: &'static str, problem: Problem) {
         self.affected.insert(work);
         match self.index_of(&problem) {
             Some(index) => self.causes[index].1.extend(node),
@@ -42,7 +51,7 @@ impl<'a> Failures<'a> {
     }
 
     fn problem(self) -> Option<String> {
-        let mut parts: Vec<_> = self.causes.iter().map(|(problem, nodes)| tasks::on(nodes, problem)).collect();
+        let mut parts: Vec<_> = self.causes.iter().map(|(problem, nodes)| tasks::on(nodes, &problem.text)).collect();
         if self.affected.len() > 1 {
             parts.push(format!("this affects {}", Vec::from_iter(self.affected).join(", ")));
         }
@@ -53,29 +62,34 @@ impl<'a> Failures<'a> {
 pub(super) async fn of(
     status: &v1::StatusResponse,
     nodes: &[&v1::StatusResponse],
-    backups: impl Future<Output = Result<v1::ListBackupsResponse, String>>,
+    backups: impl Future<Output = Result<v1::ListBackupsResponse, Problem>>,
     now_ms: i64,
 ) -> Vec<Finding> {
     // With `archive_command`, only the operator knows where the backups are.
     let place = status.archive.as_ref().map_or("", |archive| &archive.place);
     let listed = if place.parse::<RepositoryUrl>().is_ok() { Some(backups.await) } else { None };
     let unreadable: Vec<&String> = listed.iter().flatten().flat_map(|list| &list.unreadable).collect();
+    // Such a manifest has a finding of its own, so a problem that quotes it adds nothing.
     let is_of_manifest = |problem: &str| unreadable.iter().any(|why| problem.ends_with(*why));
 
     let mut failures = Failures::default();
     for node in nodes {
-        // A forbidden command is the problem of a task.
-        if let Some(archive) = node.archive.as_ref().filter(|it| !it.error.is_empty() && it.error != COMMAND_FORBIDDEN)
-        {
-            failures.add(Some(&node.answered_by), "archiving", format!("WAL cannot be archived: {}", archive.error));
+        let Some(archive) = &node.archive else { continue };
+        match archive_error_kind(archive) {
+            ArchiveErrorKind::Repository | ArchiveErrorKind::Command => {
+                let problem = reported(&archive.error, &archive.error_cause).context("WAL cannot be archived");
+                failures.add(Some(&node.answered_by), "archiving", problem);
+            }
+            // A forbidden command is the problem of a task.
+            ArchiveErrorKind::Unspecified | ArchiveErrorKind::CommandForbidden => {}
         }
     }
     let keeps_wal = !failures.causes.is_empty();
     let mut lacks_key = false;
-    for (node, task, problem) in tasks::all(nodes).filter(|(_, _, problem)| !is_of_manifest(problem)) {
+    for (node, task, found) in tasks::all(nodes).filter(|(_, _, found)| !is_of_manifest(&found.problem)) {
         if let tasks::Remedy::Repository { work } = tasks::remedy(task, &status.system_id, node) {
             lacks_key |= task == Some(Task::ArchiveKey);
-            failures.add(Some(node), work, problem.to_owned());
+            failures.add(Some(node), work, reported(&found.problem, &found.cause));
         }
     }
 
@@ -84,19 +98,21 @@ pub(super) async fn of(
     let is_unusable = is_unexamined && !failures.causes.is_empty();
     let mut findings = Vec::new();
     match &listed {
-        Some(Err(why)) => failures.add(None, "backups", format!("the backups cannot be listed: {why}")),
+        Some(Err(why)) => failures.add(None, "backups", why.clone().context("the backups cannot be listed")),
         // A backup that cannot be read may be the newest one.
         Some(Ok(list)) if !is_unusable && unreadable.is_empty() => {
             findings.extend(of_backups(&status.system_id, &list.backups, now_ms))
         }
         Some(Ok(_)) | None => {}
     }
-    if is_unusable || health.is_some_and(|health| failures.index_of(&health.problem).is_some()) {
+    if is_unusable
+        || health.is_some_and(|health| failures.index_of(&reported(&health.problem, &health.cause)).is_some())
+    {
         failures.affected.insert("restores");
     } else {
         findings.extend(health.and_then(of_health));
     }
-    findings.extend(unreadable.iter().map(|why| failure(*why, UNREADABLE_ADVICE)));
+    findings.extend(unreadable.iter().map(|why| failure(Kind::BackupUnreadable, *why, UNREADABLE_ADVICE)));
     let exposed = listed.iter().flatten().flat_map(|list| &list.exposed_directories);
     findings.extend(exposed.map(|directory| security::of_exposed(directory)));
 
@@ -116,7 +132,7 @@ pub(super) async fn of(
     };
     let meanwhile = if keeps_wal { ", and keep the WAL until their disks are full" } else { "" };
     let advice = format!("{check}; the nodes try again automatically{meanwhile}");
-    failures.problem().map(|problem| failure(problem, advice)).into_iter().chain(findings).collect()
+    failures.problem().map(|problem| failure(Kind::ArchiveFails, problem, advice)).into_iter().chain(findings).collect()
 }
 
 fn of_health(health: &v1::RepositoryHealth) -> Option<Finding> {
@@ -124,18 +140,25 @@ fn of_health(health: &v1::RepositoryHealth) -> Option<Finding> {
     if health.failing {
         let advice = "the primary stores it again or makes a new backup; if this stays, check the storage of the repository, and run: \
                       understudy backup verify";
-        return Some(failure(format!("the newest backup may not restore the latest commits: {problem}"), advice));
+        return Some(failure(
+            Kind::LatestNotRestorable,
+            format!("the newest backup may not restore the latest commits: {problem}"),
+            advice,
+        ));
     }
 
     let advice = "\"understudy backup list\" shows what can be restored; this ends when the older backups expire";
-    (health.problems > 0).then(|| risk(format!("some earlier moments cannot be restored safely: {problem}"), advice))
+    (health.problems > 0).then(|| {
+        risk(Kind::EarlierNotRestorable, format!("some earlier moments cannot be restored safely: {problem}"), advice)
+    })
 }
 
 pub(super) fn of_backups(cluster: &str, backups: &[v1::BackupInfo], now_ms: i64) -> Option<Finding> {
     let create = format!("run: {}; for regular backups, set backup_schedule", command_for(cluster, "backup create"));
     let Some(newest) = backups.iter().filter_map(|backup| backup.end_time).map(|time| time.seconds).max() else {
-        return Some(failure("there is no base backup, so the archive cannot be restored", create));
+        return Some(failure(Kind::NoBackup, "there is no base backup, so the archive cannot be restored", create));
     };
     let days = (now_ms / 1_000 - newest) / DAY_SECONDS;
-    (days >= BACKUP_DAYS_MAX).then(|| failure(format!("the newest base backup is {days} days old"), create))
+    (days >= BACKUP_DAYS_MAX)
+        .then(|| failure(Kind::OldBackup, format!("the newest base backup is {days} days old"), create))
 }

@@ -6,7 +6,7 @@ use understudy_api::v1::{self, Finding};
 use understudy_member::tasks::Task;
 use understudy_types::command_for;
 
-use super::failure;
+use super::{Kind, failure};
 
 pub(super) enum Remedy {
     Advice(String),
@@ -17,11 +17,13 @@ pub(super) enum Remedy {
 }
 
 /// The node, the task and its problem. The task is `None` if only a later release knows it.
-pub(super) fn all<'a>(nodes: &'a [&'a v1::StatusResponse]) -> impl Iterator<Item = (&'a str, Option<Task>, &'a str)> {
+pub(super) fn all<'a>(
+    nodes: &'a [&'a v1::StatusResponse],
+) -> impl Iterator<Item = (&'a str, Option<Task>, &'a v1::TaskProblem)> {
     nodes.iter().flat_map(|node| {
         node.task_problems.iter().map(|found| {
             let task = Task::ALL.into_iter().find(|task| task.as_str() == found.task);
-            (node.answered_by.as_str(), task, found.problem.as_str())
+            (node.answered_by.as_str(), task, found)
         })
     })
 }
@@ -64,17 +66,17 @@ pub(super) fn remedy(task: Option<Task>, cluster: &str, restarted: &str) -> Reme
 /// Nodes with the same problem share a finding.
 pub(super) fn of(cluster: &str, nodes: &[&v1::StatusResponse]) -> Vec<Finding> {
     let mut groups = BTreeMap::new();
-    for (node, task, problem) in all(nodes) {
+    for (node, task, found) in all(nodes) {
         // The members may have learnt of the same successor in different ways.
-        let cause = if task == Some(Task::Successor) { "" } else { problem };
-        groups.entry((task, cause)).or_insert((problem, BTreeSet::new())).1.insert(node);
+        let cause = if task == Some(Task::Successor) { "" } else { &found.problem };
+        groups.entry((task, cause)).or_insert((found, BTreeSet::new())).1.insert(node);
     }
 
     let mut findings = Vec::new();
-    for ((task, _), (problem, names)) in groups {
+    for ((task, _), (found, names)) in groups {
         let restarted = names.first().filter(|_| names.len() == 1).unwrap_or(&"--rolling");
         if let Remedy::Advice(advice) = remedy(task, cluster, restarted) {
-            findings.push(failure(on(&names, problem), advice));
+            findings.push(failure(Kind::Task(&found.task), on(&names, &found.problem), advice));
         }
     }
     findings

@@ -87,7 +87,7 @@ fn a_costly_loss_of_a_site_is_a_risk_and_no_failure() {
         ..v1::SiteLoss::default()
     };
     let status = v1::StatusResponse { site_losses: vec![loss("east", "add a node"), loss("west", "")], ..healthy() };
-    assert_eq!(of_nodes(&status), [risk("without site east, writes stop", "add a node")]);
+    assert_eq!(of_nodes(&status), [risk(Kind::SiteNeeded, "without site east, writes stop", "add a node")]);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn only_what_is_needed_is_awaited_and_failures_come_first() {
     let archive = Some(v1::ArchiveStatus { place: "file:///backups".to_owned(), ..v1::ArchiveStatus::default() });
     let mut status = v1::StatusResponse { writable: false, archive, ..healthy() };
     status.members.truncate(2);
-    let (explanation, backups) = (ready(Some("start c".to_owned())), ready(Err("it is gone".to_owned())));
+    let (explanation, backups) = (ready(Some("start c".to_owned())), ready(Err("it is gone".to_owned().into())));
     let answer = examine(&status, &[&status], explanation, backups, 0).now_or_never().expect("all is ready");
     let [no_writes, no_backups, two_voters] = answer.findings.as_slice() else { panic!("{answer:?}") };
     assert_eq!((no_writes.failing, no_writes.advice.as_str()), (true, "start c"));
@@ -146,18 +146,19 @@ fn an_old_prepared_transaction_is_named_although_another_node_knows_most() {
     assert!(finding.advice.contains("understudy prepared rollback"), "{finding:?}");
 }
 
-fn examined(nodes: &[&v1::StatusResponse], backups: Result<v1::ListBackupsResponse, String>) -> Vec<Finding> {
+fn examined(nodes: &[&v1::StatusResponse], backups: Result<v1::ListBackupsResponse, Problem>) -> Vec<Finding> {
     examine(nodes[0], nodes, ready(None), ready(backups), 0).now_or_never().expect("all is ready").findings
 }
 
 fn only_finding(nodes: &[&v1::StatusResponse]) -> Finding {
-    let mut findings = examined(nodes, Err("cannot list backups: denied".to_owned()));
+    let mut findings = examined(nodes, Err("cannot list backups: denied".to_owned().into()));
     assert_eq!(findings.len(), 1, "{findings:?}");
     findings.remove(0)
 }
 
 fn with_task(name: &str, task: &str, problem: &str) -> v1::StatusResponse {
-    let task_problems = vec![v1::TaskProblem { task: task.to_owned(), problem: problem.to_owned() }];
+    let task_problems =
+        vec![v1::TaskProblem { task: task.to_owned(), problem: problem.to_owned(), ..Default::default() }];
     v1::StatusResponse { answered_by: name.to_owned(), task_problems, ..healthy() }
 }
 
@@ -213,7 +214,7 @@ fn a_lost_majority_is_one_finding_and_a_wait_is_a_cause_of_its_own() {
     assert!(advice.starts_with("bring back") && advice.ends_with("; or recover"), "{advice}");
 
     understudy_api::status::show_waiting(&mut status.members[1], "it needs c");
-    assert_eq!(of_nodes(&status), [failure("b runs, but waits: it needs c", WAIT_ADVICE)]);
+    assert_eq!(of_nodes(&status), [failure(Kind::NodeWaits, "b runs, but waits: it needs c", WAIT_ADVICE)]);
 }
 
 #[test]
@@ -234,4 +235,66 @@ fn a_full_primary_is_one_finding() {
 fn nothing_is_said_about_the_settings_of_a_node_that_waits() {
     let status = v1::StatusResponse { not_writable_reason: "it waits".to_owned(), ..Default::default() };
     assert_eq!(only_finding(&[&status]).problem, "the cluster accepts no writes: it waits");
+}
+
+fn with_archive(mut status: v1::StatusResponse, place: &str, error: &str) -> v1::StatusResponse {
+    status.archive = Some(v1::ArchiveStatus { place: place.to_owned(), error: error.to_owned(), ..Default::default() });
+    status
+}
+
+#[test]
+fn a_forbidden_command_is_reported_once() {
+    let forbidden = "archive_command is not run, because allow_shell_commands is false: set archive_url instead";
+    let status = with_archive(with_task("a", "shell_commands", forbidden), "archive_command", forbidden);
+    assert_eq!(only_finding(&[&status]).problem, format!("on a, {forbidden}"));
+}
+
+#[test]
+fn an_unreadable_manifest_is_reported_once() {
+    let why = "backups/1.json is damaged: it is empty";
+    let status = with_task("a", "repository", &format!("old backups cannot be removed: {why}"));
+    let status = with_archive(status, "s3://bucket", "");
+    let list = v1::ListBackupsResponse { unreadable: vec![why.to_owned()], ..Default::default() };
+
+    let problems: Vec<String> = examined(&[&status], Ok(list)).into_iter().map(|finding| finding.problem).collect();
+    assert_eq!(problems, [why]);
+}
+
+#[test]
+fn causes_group_problems_whatever_their_words_and_also_with_those_of_an_old_server() {
+    let new = |name: &str, problem: &str, cause: &str| {
+        let mut status = with_task(name, "users", problem);
+        cause.clone_into(&mut status.task_problems[0].cause);
+        status
+    };
+    let a = new("a", "cannot write 1: 403: denied", "403: denied");
+    let reworded = new("b", "denied (403) for 2", "403: denied");
+    let other_cause = new("c", "cannot write 3: 401: denied", "401: denied");
+    let old = with_task("d", "users", "cannot write 4: 403: denied");
+
+    assert_eq!(
+        only_finding(&[&a, &reworded, &other_cause, &old]).problem,
+        "on a and b and d, cannot write 1: 403: denied; on c, cannot write 3: 401: denied"
+    );
+}
+
+#[test]
+fn each_finding_has_the_kind_of_its_problem() {
+    let kinds = |change: &dyn Fn(&mut v1::StatusResponse)| {
+        let mut status = healthy();
+        change(&mut status);
+        let findings = examined(&[&status], Ok(Default::default()));
+        findings.into_iter().map(|finding| finding.kind).collect::<Vec<_>>()
+    };
+    let full = v1::Handicap { name: "disk_full".to_owned(), ..Default::default() };
+
+    assert_eq!(kinds(&|it| it.writable = false), ["no_writes"]);
+    assert_eq!(kinds(&|it| it.members.truncate(1)), ["one_voter"]);
+    assert_eq!(kinds(&|it| it.members[1].set_state(v1::MemberState::Unreachable)), ["member_unreachable"]);
+    assert_eq!(kinds(&|it| it.members[1].set_state(v1::MemberState::Seeding)), ["member_not_working"]);
+    assert_eq!(kinds(&|it| it.members[1].handicaps.push(full.clone())), ["handicap_disk_full"]);
+    assert_eq!(kinds(&|it| it.archive = None), ["no_archive"]);
+    assert_eq!(kinds(&|it| *it = with_archive(healthy(), "s3://bucket", "denied")), ["archive_fails", "no_backup"]);
+    assert_eq!(kinds(&|it| *it = with_task("a", "hook", "it failed")), ["task_hook"]);
+    assert_eq!(kinds(&|it| *it = with_task("a", "later", "it failed")), ["task_later"]);
 }
