@@ -6,6 +6,9 @@ use tonic::{Code, Status};
 use understudy_api::error::{Reason, RpcError, UnknownWhy};
 use understudy_types::limits::{COMMIT_BYTES_MAX, KEY_BYTES_MAX, TXN_DEPTH_MAX, TXN_STEPS_MAX, VALUE_BYTES_MAX};
 
+/// In the metadata of an error. Its limit may equal that of a request's size, and the port translates each status once more.
+const OF_RANGE_DELETION: &str = "range_deletion";
+
 macro_rules! errors {
     ($($name:ident: $code:ident, $text:literal;)*) => {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -108,7 +111,8 @@ pub fn translate_for_range_deletion(error: RpcError) -> Status {
     if error.reason != Reason::LimitExceeded || is_about_request {
         return translate(error);
     }
-    error.with_advice("delete smaller ranges, or use Understudy's `delete --prefix`, which uses several commits").into()
+    let advice = "delete smaller ranges, or use Understudy's `delete --prefix`, which uses several commits";
+    error.with_advice(advice).with(OF_RANGE_DELETION, true).into()
 }
 
 /// [`translate`] for an error that is a status already, such as the answer of the primary. Any other status stays as it is.
@@ -137,6 +141,7 @@ fn counterpart(error: &RpcError) -> Option<EtcdError> {
         Reason::NameInUse if error.get("lease").is_some() => EtcdError::LeaseExists,
         Reason::Unauthenticated => EtcdError::InvalidAuthToken,
         Reason::PermissionDenied => EtcdError::PermissionDenied,
+        Reason::LimitExceeded if error.get(OF_RANGE_DELETION).is_some() => return None,
         Reason::LimitExceeded => return exceeded(error.get("limit")?.parse().ok()?),
         Reason::NotReady
         | Reason::RequestIdReused
@@ -181,11 +186,13 @@ mod tests {
 
     #[test]
     fn a_deletion_of_too_much_names_the_command_that_works() {
-        let refusal =
-            |limit: usize| translate_for_range_deletion(RpcError::limit_exceeded("it", limit + 1, limit, "x"));
+        let refusal = |limit: usize| {
+            translate_status(translate_for_range_deletion(RpcError::limit_exceeded("it", limit + 1, limit, "x")))
+        };
         for limit in [TXN_KEYS_MAX, TXN_PAGES_MAX, TXN_RESULT_BYTES_MAX, COMMIT_OPERATIONS_MAX] {
             let advice = format!("{limit}; delete smaller ranges, or use Understudy's `delete --prefix`");
             assert!(refusal(limit).message().contains(&advice), "{limit}");
+            assert!(own_limit(&refusal(limit)).is_some(), "{limit}");
         }
         assert!(EtcdError::RequestTooLarge.is(&refusal(VALUE_BYTES_MAX)));
     }

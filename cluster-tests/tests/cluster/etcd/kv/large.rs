@@ -149,9 +149,22 @@ async fn a_range_in_the_order_of_keys_may_exceed_the_memory_for_answers() -> Res
     ensure!(findings.contains("the etcd port of n1 refused 2 calls"), "{findings}");
 
     // A client that does not read keeps no node from stopping, and does not take its part for the whole.
-    let slow = Channel::from_shared(cluster.etcd_url("n1"))?.initial_stream_window_size(64 << 10).connect().await?;
-    let unread = KvClient::new(slow).range_stream(all_keys()).await?.into_inner();
+    let slow = Channel::from_shared(cluster.etcd_url("n1"))?.initial_stream_window_size(64 << 10);
+    let unread = KvClient::new(slow.connect().await?).range_stream(all_keys()).await?.into_inner();
+
+    // The same for a Range, which `activity` lists while it is being sent.
+    let mut grpc = tonic::client::Grpc::new(slow.connect().await?).max_decoding_message_size(usize::MAX);
+    grpc.ready().await?;
+    let codec = understudy_api::codec::Codec::<RangeRequest, RangeResponse>::default();
+    let sent = grpc.server_streaming(tonic::Request::new(all_keys()), "/etcdserverpb.KV/Range".parse()?, codec);
+    let unread_range = sent.await?.into_inner();
+    let admin = understudy_client::Client::connect(cluster.endpoints(), Default::default()).await?;
+    let activity = admin.activity(Default::default()).await?;
+    let of_etcd = activity.clients.iter().filter(|client| client.api == "etcd");
+    assert_eq!(of_etcd.map(|client| client.open_calls).sum::<u64>(), 2, "{activity:?}");
+
     ensure!(cluster.stop_node("n1").await?.success());
     ensure!(unread.try_collect::<Vec<_>>().await.is_err());
+    ensure!(unread_range.try_collect::<Vec<_>>().await.is_err());
     cluster.finish().await
 }
