@@ -64,5 +64,12 @@ pub fn cause_of(problem: &str) -> &str {
     problem.rsplit_once(": ").map_or(problem, |(_, cause)| cause)
 }
 
+/// The stored reason why a subscription has stopped, without the advice that earlier releases have put at its end. To follow that
+/// advice would delete the keys in other clusters, too.
+pub fn without_unsafe_advice(reason: &str) -> &str {
+    let advice = "drop the subscription, delete its keys here, and create it again";
+    reason.trim_end_matches(advice).trim_end_matches(", or ").trim_end_matches("; ")
+}
+
 #[cfg(test)]
 mod tests;

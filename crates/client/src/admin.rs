@@ -12,7 +12,7 @@
 //! | the others | the calls of one subject each |
 
 mod access;
-mod any_node;
+pub(crate) mod any_node;
 mod ask;
 pub(crate) mod backup;
 mod cluster;

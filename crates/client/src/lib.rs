@@ -47,6 +47,7 @@ mod security;
 mod streams;
 mod transport;
 
+pub use admin::any_node::FailoverAttempt;
 pub use admin::backup::BackupStream;
 pub use admin::preferred::{StatusError, preferred_status};
 pub use admin::restart::{RestartError, Restarted, RollingRestart, Stopped};

@@ -39,7 +39,7 @@ impl Trouble {
         };
         let lasting = |what: &str| Self::Lasting(what.to_owned());
         if refusal.reason == Reason::SlotLost {
-            let why = cause.split(';').next().unwrap_or_default();
+            let why = one_line(&cut(refusal.without_advice(), CAUSE_CHARS_MAX));
             lasting(&format!("on the source, {why}"))
         } else if refusal.reason == Reason::UnknownSlot {
             lasting("its slot on the source was dropped")
@@ -69,7 +69,7 @@ impl Trouble {
             let why = "the commits of this cluster are not acknowledged; check its standbys with `understudy status`";
             Self::Passing(why.to_owned())
         } else if matches!(reason, Reason::LimitExceeded | Reason::InvalidArgument) {
-            let what = error.message.split(';').next().unwrap_or_default();
+            let what = error.without_advice();
             Self::Lasting(format!(
                 "a commit of the source is too large for this cluster ({what}), whose wal_segment_size should be \
                  at least that of the source"
@@ -134,9 +134,9 @@ pub fn cause(error: &CallError, connection: &Connection) -> String {
     if matches!(error, CallError::ServerTooOld { .. }) {
         return "the source is too old for slots, or this is not its client port; update its servers".to_owned();
     }
-    if error.reason() != Some(Reason::Unauthenticated) {
+    let CallError::Refused(refusal @ RpcError { reason: Reason::Unauthenticated, .. }) = error else {
         return text.split("; try again").next().unwrap_or_default().replace("with --tls-ca", "with --from-tls-ca");
-    }
+    };
     let advice = match (connection.password_file.as_str(), connection.tls) {
         ("", true) => "give --from-user with --from-password-file, or --from-tls-cert".to_owned(),
         ("", false) => "give --from-tls-ca for TLS, and --from-user with --from-password-file for a login".to_owned(),
@@ -146,7 +146,7 @@ pub fn cause(error: &CallError, connection: &Connection) -> String {
                 .to_owned()
         }
     };
-    format!("{}; {advice}", text.split(';').next().unwrap_or_default())
+    format!("{}; {advice}", one_line(&cut(refusal.without_advice(), CAUSE_CHARS_MAX)))
 }
 
 #[cfg(test)]

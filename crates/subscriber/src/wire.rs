@@ -1,6 +1,6 @@
 //! Conversions between protobuf and the engine's types for subscriptions.
 
-use understudy_api::{convert, v1};
+use understudy_api::{convert, old_texts, v1};
 use understudy_engine::{
     Conflict, ConflictWrite, Connection, KeyChange, Progress, Receipt, Subscription, SubscriptionState as State,
 };
@@ -10,8 +10,6 @@ use understudy_wal::{KeyMeta, Stamp};
 
 use crate::live::{Live, is_copied, later};
 
-/// Ends the reasons that earlier releases have stored. To follow it would delete the keys in other clusters, too.
-const UNSAFE_ADVICE: &str = "drop the subscription, delete its keys here, and create it again";
 const RESTORED: &str = "it belongs to the cluster from whose data this one was restored, and a new copy also brings back \
                         what the restore has undone, if the source has that";
 
@@ -19,9 +17,7 @@ const RESTORED: &str = "it belongs to the cluster from whose data this one was r
 pub fn stop_reason(cluster: SystemId, name: &ReplicationName, state: &State) -> Option<String> {
     let cause = match state {
         State::Enabled | State::Paused => return None,
-        State::Stopped(stored) => {
-            stored.trim_end_matches(UNSAFE_ADVICE).trim_end_matches(", or ").trim_end_matches("; ")
-        }
+        State::Stopped(stored) => old_texts::without_unsafe_advice(stored),
         State::Restored => RESTORED,
     };
     Some(format!("{cause}; to copy again, run `{}`", command_for(cluster, format!("subscription resync {name}"))))
@@ -120,7 +116,8 @@ mod tests {
     /// INV-REPAIR: the stored advice was to delete the keys, which other clusters would copy.
     #[test]
     fn a_reason_that_an_earlier_release_has_stored_gets_the_safe_advice() {
-        for stored in ["gap".to_owned(), format!("gap; {UNSAFE_ADVICE}"), format!("gap, or {UNSAFE_ADVICE}")] {
+        let advice = "drop the subscription, delete its keys here, and create it again";
+        for stored in ["gap".to_owned(), format!("gap; {advice}"), format!("gap, or {advice}")] {
             let shown = stop_reason(SystemId::new(7), &"s".parse().unwrap(), &State::Stopped(stored)).unwrap();
             assert_eq!(
                 shown,

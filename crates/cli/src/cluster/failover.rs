@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use understudy_api::v1;
-use understudy_client::{Client, ClientError};
+use understudy_client::{Client, FailoverAttempt};
 use understudy_types::command_for;
 
 use crate::backup::carried::{CarriedOver, Life};
@@ -22,14 +22,17 @@ pub struct FailoverArgs {
 }
 
 pub async fn run(client: &Client, args: FailoverArgs) -> anyhow::Result<Report> {
-    // The first attempt accepts no loss, because its refusal says what may be lost. Released servers tell this refusal
-    // from others only by its text.
-    let (done, is_loss_accepted) = match client.failover(args.to.clone(), false).await {
-        Err(ClientError::Invalid { message }) if args.allow_data_loss && message.contains("--allow-data-loss") => {
-            print_note(format!("warning: acknowledged commits may be lost: {}", possible_loss(&message)));
+    // The first attempt accepts no loss, because its refusal says what may be lost.
+    let attempt = match args.allow_data_loss {
+        true => client.try_failover(args.to.clone()).await?,
+        false => FailoverAttempt::Done(client.failover(args.to.clone(), false).await?),
+    };
+    let (done, is_loss_accepted) = match attempt {
+        FailoverAttempt::Done(done) => (done, false),
+        FailoverAttempt::NeedsConsent { possible_loss } => {
+            print_note(format!("warning: acknowledged commits may be lost: {possible_loss}"));
             (client.failover(args.to.clone(), true).await?, true)
         }
-        outcome => (outcome?, false),
     };
 
     if let Ok(status) = client.preferred_status().await {
@@ -44,12 +47,6 @@ pub async fn run(client: &Client, args: FailoverArgs) -> anyhow::Result<Report> 
         Report::new(text, &done)
     };
     Ok(report.fail_if(super::switchover::check_moved(args.to.as_deref(), &done.to, &done.missed_reason)))
-}
-
-/// The middle of a refusal of the form "not possible: what may be lost; advice".
-fn possible_loss(refusal: &str) -> &str {
-    let why = refusal.split_once("nothing was changed: ").map_or(refusal, |(_, why)| why);
-    why.rsplit_once("; ").map_or(why, |(loss, _)| loss)
 }
 
 /// Changes whether the cluster replaces a failed primary by itself.

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::time::SystemTime;
 
 use tonic::{Code, Response};
+use understudy_api::error::RpcError;
 use understudy_api::status::is_from_leader;
 use understudy_api::v1;
 use understudy_api::v1::members_client::MembersClient;
@@ -14,6 +15,16 @@ use super::preferred::{best_informed, ranked};
 use crate::client::{Client, NodeAnswer};
 use crate::error::ClientError;
 use crate::transport::nodes::cluster;
+
+/// The outcome of [`Client::try_failover`].
+#[derive(Debug, Clone, PartialEq)]
+pub enum FailoverAttempt {
+    Done(v1::FailoverResponse),
+    /// Nothing was changed, because acknowledged commits may be missing. `possible_loss` says for people what is known of them.
+    NeedsConsent {
+        possible_loss: String,
+    },
+}
 
 impl Client {
     /// The settings of the cluster, and those of the server that answers, which is the first of the given endpoints
@@ -184,6 +195,23 @@ impl Client {
             v1::FailoverRequest { to: to.unwrap_or_default(), allow_data_loss, from_timeline: self.timeline().await? };
         let plan = Plan::any_of(self.nodes().addresses());
         self.ask(plan, request, async |link, request| cluster(link).failover(request).await).await
+    }
+
+    /// [`Self::failover`] without `allow_data_loss`, for a caller who wants to know what may be lost before accepting it.
+    ///
+    /// # Errors
+    /// Those of [`Self::failover`], except the refusal that `allow_data_loss` would avoid.
+    pub async fn try_failover(&self, to: Option<String>) -> Result<FailoverAttempt, ClientError> {
+        let from_timeline = self.timeline().await?;
+        let request = v1::FailoverRequest { to: to.unwrap_or_default(), allow_data_loss: false, from_timeline };
+        let attempt = async |link, request| match cluster(link).failover(request).await {
+            Ok(done) => Ok(done.map(FailoverAttempt::Done)),
+            Err(status) => match RpcError::from_status(&status).as_ref().and_then(RpcError::possible_loss) {
+                Some(loss) => Ok(Response::new(FailoverAttempt::NeedsConsent { possible_loss: loss.to_owned() })),
+                None => Err(status),
+            },
+        };
+        self.ask(Plan::any_of(self.nodes().addresses()), request, attempt).await
     }
 
     /// Stops the server with this name, or starts it again. Returns its address. A replaced server is named by its node id.
