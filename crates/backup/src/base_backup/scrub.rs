@@ -202,17 +202,20 @@ pub async fn check_before_backup(
     }
 }
 
-/// Reads up to `bytes` of the backups that an operator's expiry would leave, so that it keeps an older one in place of a damaged one.
+/// Reads the backups that an expiry would leave, so that it keeps an older one in place of a damaged one. The files that have
+/// changed come first, and only the others are limited by `bytes`.
 pub async fn check_before_expiry(repository: &Repository, mut bytes: u64) -> Result<(), BackupError> {
-    let mut index = Index::complete(repository, &[]).await?;
+    let mut index = Scrubber::open(repository, &[]).await?.index;
     let mut backups = index.whole_backups();
     backups.sort_by_key(|backup| backup.at);
+    // A copy of the repository changes the times of all files, but no size.
+    index.files.sort_by_key(|part| (!part.has_changed(), part.intact.bytes == part.stored.bytes));
 
     let check = async {
         // There is no substitute for the oldest one.
         for backup in backups.iter().skip(1).rev() {
             for part in index.files.iter_mut().filter(|part| part.is_file_of(backup)) {
-                if bytes > 0 && part.state == State::Present {
+                if part.has_changed() || (bytes > 0 && part.state == State::Present) {
                     bytes = bytes.saturating_sub(part.stored.bytes);
                     if let Some(why) = part.try_check().await? {
                         return Err(BackupError::Unreadable { why });

@@ -24,6 +24,8 @@ pub(crate) struct Part {
     pub intact: Fingerprint,
     /// When it was written or last read, as Unix time.
     pub seen_us: i64,
+    /// The repository has a note that it is damaged.
+    is_noted: bool,
 }
 
 pub(crate) enum Kind {
@@ -65,15 +67,19 @@ impl Part {
         listed: Option<&Listed>,
         noted: &BTreeSet<String>,
     ) -> Self {
+        let is_noted = noted.contains(&name);
         let state = match listed {
             None => State::Missing,
             Some(Listed { fault: Some(why), .. }) => State::Unreadable(why.clone()),
-            Some(_) if noted.contains(&name) => State::Damaged("a check has found so".to_owned()),
+            // Even empty content is stored in a frame.
+            Some(Listed { size: 0, .. }) => State::Damaged("it is empty".to_owned()),
+            Some(_) if is_noted => State::Damaged("a check has found so".to_owned()),
             Some(_) => State::Present,
         };
         let stored = listed.map(Fingerprint::of).unwrap_or_default();
         let seen_us = listed.map_or(0, |listed| listed.modified_us);
-        Self { repository: Arc::clone(repository), name, kind, state, stored, intact: Fingerprint::default(), seen_us }
+        let repository = Arc::clone(repository);
+        Self { repository, name, kind, state, stored, intact: Fingerprint::default(), seen_us, is_noted }
     }
 
     /// Whether it is a file that must be read before a backup reuses it.
@@ -129,7 +135,6 @@ impl Part {
         if matches!(self.state, State::Missing | State::Unreadable(_)) {
             return Ok(());
         }
-        let was_whole = self.state == State::Present;
         self.state = match self.read().await {
             Ok(()) => State::Present,
             Err(RepositoryError::Missing { .. }) => State::Missing,
@@ -142,12 +147,11 @@ impl Part {
 
         // Whoever verifies may have only the right to read.
         match &mut self.state {
-            State::Damaged(reason) if was_whole => {
-                if let Err(error) = self.repository.note_damage(&self.name, reason).await {
-                    *reason += &format!(" (the next backup does not learn of this: {error})");
-                }
-            }
-            State::Present if !was_whole => drop(self.repository.forget_damage(&self.name).await),
+            State::Damaged(reason) if !self.is_noted => match self.repository.note_damage(&self.name, reason).await {
+                Ok(()) => self.is_noted = true,
+                Err(error) => *reason += &format!(" (the next backup does not learn of this: {error})"),
+            },
+            State::Present if self.is_noted => self.is_noted = self.repository.forget_damage(&self.name).await.is_err(),
             State::Present | State::Missing | State::Damaged(_) | State::Unreadable(_) => {}
         }
         Ok(())
@@ -194,6 +198,7 @@ impl Part {
         self.repository.mend_segment(header.timeline, &self.name, content).await?;
         tracing::warn!(problem, "stored a wal segment again");
         self.state = State::Present;
+        self.is_noted = false;
         Ok(())
     }
 }

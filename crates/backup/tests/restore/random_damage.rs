@@ -73,8 +73,8 @@ impl Damaged {
             Harm::Cut => fs::write(&path, &content[..at]),
             Harm::FlipBit => fs::write(&path, [&content[..at], &[content[at] ^ 1], &content[at + 1..]].concat()),
             Harm::BrokenLink => symlink("nowhere", &path),
-            // Linux answers a read at the beginning of this file with EIO.
-            Harm::ReadError => symlink("/proc/self/mem", &path),
+            // Linux lists this file with a size, and fails every read of it.
+            Harm::ReadError => symlink("/sys/class/net/lo/speed", &path),
             Harm::Directory => fs::create_dir(&path),
         };
         harmed.unwrap();

@@ -6,6 +6,9 @@ use std::path::PathBuf;
 use super::*;
 use crate::base_backup::scrub::{Scrubber, check_before_expiry};
 
+/// Linux lists this file with a size, and fails every read of it.
+const UNREADABLE: &str = "/sys/class/net/lo/speed";
+
 impl Fixture {
     fn object(&self, content: &str) -> PathBuf {
         self.repository.object_url(digest(content)).strip_prefix("file://").unwrap().into()
@@ -54,9 +57,8 @@ async fn a_read_that_fails_proves_nothing_but_is_reported() {
     let fixture = Fixture::new();
     fixture.back_up(1, &["a"]).await;
     let whole = fs::read(fixture.object("a")).unwrap();
-    // Linux answers a read at the beginning of this file with EIO.
     fs::remove_file(fixture.object("a")).unwrap();
-    std::os::unix::fs::symlink("/proc/self/mem", fixture.object("a")).unwrap();
+    std::os::unix::fs::symlink(UNREADABLE, fixture.object("a")).unwrap();
 
     assert_eq!(fixture.check(u64::MAX).await, [""; 0]);
     let unread = async || fixture.scrubber().await.last_check.unwrap().unread.into_values().collect::<String>();
@@ -126,13 +128,37 @@ async fn an_expiry_first_reads_the_backup_that_it_would_leave() {
 }
 
 #[tokio::test]
+async fn an_empty_file_is_damaged_without_being_read() {
+    let fixture = Fixture::new();
+    let old = fixture.back_up(1, &["old"]).await;
+    fixture.back_up(2, &["new", ""]).await;
+    assert_eq!(fixture.scrubber().await.index.whole_backups().len(), 2);
+
+    fs::write(fixture.object("new"), "").unwrap();
+    assert_eq!(fixture.scrubber().await.index.whole_backups(), [old]);
+    assert_eq!(expire(&fixture.repository, &[], KEEP_ONE).await.unwrap().backups, [""; 0]);
+}
+
+#[tokio::test]
+async fn an_expiry_reads_a_changed_file_whatever_its_limit_is() {
+    let fixture = Fixture::new();
+    fixture.back_up(1, &["old"]).await;
+    fixture.back_up(2, &["a", "b", "c"]).await;
+    fixture.check(u64::MAX).await;
+    fs::write(fixture.object("b"), "rot").unwrap();
+
+    check_before_expiry(&fixture.repository, 0).await.unwrap();
+    assert_eq!(expire(&fixture.repository, &[], KEEP_ONE).await.unwrap().backups, [""; 0]);
+}
+
+#[tokio::test]
 async fn files_that_cannot_be_read_are_stored_again_even_if_the_check_gave_up_before_them() {
     let fixture = Fixture::new();
     let contents = ["a", "b", "c", "d", "e", "f"];
     fixture.back_up(1, &contents).await;
     for content in contents {
         fs::remove_file(fixture.object(content)).unwrap();
-        std::os::unix::fs::symlink("/proc/self/mem", fixture.object(content)).unwrap();
+        std::os::unix::fs::symlink(UNREADABLE, fixture.object(content)).unwrap();
     }
     fixture.check(u64::MAX).await;
 
