@@ -143,6 +143,10 @@ impl Repository {
         self.store.url()
     }
 
+    pub(crate) fn is_bucket(&self) -> bool {
+        self.store.is_bucket()
+    }
+
     /// Rises with every request that succeeds, also those of clones.
     pub fn answers(&self) -> u64 {
         self.store.answers()

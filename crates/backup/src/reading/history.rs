@@ -12,6 +12,8 @@ pub(super) struct HistoryFiles {
     pub whole: Vec<HistoryEntry>,
     /// What is wrong with the later files, the latest first.
     pub faults: Vec<(TimelineId, RepositoryError)>,
+    /// See [`HistoryFiles::read_earlier`].
+    pub unread_earlier: Option<RepositoryError>,
 }
 
 impl HistoryFiles {
@@ -21,7 +23,7 @@ impl HistoryFiles {
         for &timeline in timelines.iter().rev() {
             let read = archive.history(Some(timeline)).await.and_then(|history| check(archive, timeline, history));
             match read {
-                Ok(whole) => return Ok(Self { whole, faults }),
+                Ok(whole) => return Ok(Self { whole, faults, unread_earlier: None }),
                 Err(RepositoryError::Missing { .. }) => {}
                 Err(error @ (RepositoryError::Damaged { .. } | RepositoryError::Store { .. })) => {
                     // In an outage, each further request would take its full time.
@@ -34,7 +36,19 @@ impl HistoryFiles {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Self { whole: Vec::new(), faults })
+        Ok(Self { faults, ..Self::default() })
+    }
+
+    /// Looks for a file before the whole one that cannot be read. No restore needs it, but it shows that the directory is in
+    /// trouble. A bucket is spared these requests, because its list has shown each object.
+    pub async fn read_earlier(&mut self, archive: &Repository, timelines: &[TimelineId]) {
+        let latest = latest_of(&self.whole);
+        for &timeline in timelines.iter().filter(|timeline| **timeline < latest && !archive.is_bucket()) {
+            self.unread_earlier = archive.history(Some(timeline)).await.err().filter(is_unread);
+            if self.unread_earlier.is_some() {
+                return;
+            }
+        }
     }
 
     /// Why a reader that knows the timelines up to `known` cannot reach the end of the archive. `with_wal` is the latest timeline

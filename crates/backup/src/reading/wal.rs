@@ -74,7 +74,7 @@ impl ArchivedWal {
             }
             listed => listed?,
         };
-        let files = HistoryFiles::read(archive, &timelines.with_history).await?;
+        let mut files = HistoryFiles::read(archive, &timelines.with_history).await?;
         // A backup may be newer than the archive, or there may be no archive.
         let history = std::cmp::max_by_key(&files.whole[..], index.history_of_backups(), |it| it.len()).to_vec();
         let known = latest_of(&history);
@@ -83,6 +83,7 @@ impl ArchivedWal {
         let with_wal = match depth {
             Depth::Timelines => latest_with_wal(archive, &timelines.with_directory, known).await?,
             Depth::Segments => {
+                files.read_earlier(archive, &timelines.with_history).await;
                 segments = list_segments(archive, &timelines.with_directory, segment_size).await?;
                 segments.last().map_or(known, |segment| segment.timeline)
             }
@@ -210,7 +211,7 @@ impl ArchivedWal {
     pub(super) fn unknown(&self) -> Option<String> {
         let url = self.repository.url();
         let unread = self.files.faults.iter().map(|(_, error)| error).find(|error| is_unread(error));
-        let of_history = unread.or(self.lost_history()).map(ToString::to_string);
+        let of_history = unread.or(self.lost_history()).or(self.files.unread_earlier.as_ref()).map(ToString::to_string);
         let of_segment = self.segments.iter().find_map(|ListedSegment { listed, .. }| {
             Some(format!("WAL segment {} in {url} cannot be read: {}", listed.name, listed.fault.as_ref()?))
         });

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
+use understudy_rules::state::HistoryEntry;
+
 use super::*;
 use crate::base_backup::scrub::{Scrubber, check_before_expiry};
 
@@ -205,12 +207,25 @@ async fn any_entry_that_cannot_be_examined_stops_an_expiry() {
     let fixture = Fixture::new();
     fixture.archive(1..5).await;
     fixture.back_up(2, &["old"]).await;
-    fixture.back_up(3, &["new"]).await;
+    let mut history = fixture.back_up(3, &["new"]).await.history;
+    let switch =
+        TimelineSwitch { timeline: TimelineId::new(2), parent: TimelineId::FIRST, switch_lsn: Lsn::new(5 << 20) };
+    history.push(HistoryEntry { switch, ..history[0].clone() });
+    fixture.repository.put_history(&history).await.unwrap();
     fixture.check(0).await;
     fs::create_dir(fixture.path("received")).unwrap();
 
     let segment = format!("wal/00000001/{}.zst", segment_name(4));
-    let others = [&segment, "wal/00000001.history", "wal/00000001", "wal", "received", "checks", "objects"];
+    let others = [
+        &segment,
+        "wal/00000001.history",
+        "wal/00000002.history",
+        "wal/00000001",
+        "wal",
+        "received",
+        "checks",
+        "objects",
+    ];
     let files = [fixture.object("new"), fixture.object("new").parent().unwrap().to_owned()];
     let archives = [fixture.repository.clone()];
     let aside = fixture.dir.path().join("aside");
