@@ -16,6 +16,7 @@ use understudy_api::v1::backup_client::BackupClient;
 use understudy_backup::archive::{ArchivePlace, WalSource};
 use understudy_backup::base_backup::expire::{ExpiryRule, expire_along};
 use understudy_backup::base_backup::schedule::Schedule;
+use understudy_backup::base_backup::scrub::check_before_expiry;
 use understudy_backup::own_history::Checked;
 use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_backup::seed::SeedHooks;
@@ -284,8 +285,9 @@ impl Scheduler {
         if !matches!(self.expiry, Expiry::Due) {
             let backups = repository.manifests().await.map_err(text)?.readable;
             keep = keep.map(|keep| keep.saturating_add(made_since_schedule(&backups, &schedule)));
-            if matches!(self.expiry, Expiry::Unknown) && keep.is_none_or(|keep| backups.len() <= keep) {
-                return Ok(());
+            // The check before the last backup may be long ago.
+            if keep.is_some_and(|keep| backups.len() > keep) {
+                check_before_expiry(&repository, 0).await.map_err(text)?;
             }
         }
 

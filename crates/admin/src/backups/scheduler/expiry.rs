@@ -10,7 +10,7 @@ use super::{BACKOFF, LABEL};
 
 #[derive(Debug, Clone)]
 pub(super) enum Expiry {
-    /// An earlier primary may have left one undone.
+    /// An earlier primary may have left one undone, or may have removed only the manifests. So it is repeated.
     Unknown,
     /// A backup has just been made.
     Due,

@@ -123,6 +123,20 @@ async fn only_a_confirmed_primary_with_a_schedule_removes_old_backups() {
 }
 
 #[tokio::test]
+async fn a_new_primary_removes_the_files_that_an_earlier_expiry_has_left() {
+    let mut fixture = Fixture::new().await;
+    fixture.confirm().await;
+    assert_eq!(fixture.left().await, 1);
+    let garbage = fixture.dir.path().join(format!("{SYSTEM}/objects/00/{}.zst", "0".repeat(64)));
+    std::fs::create_dir_all(garbage.parent().unwrap()).unwrap();
+    std::fs::write(&garbage, "garbage").unwrap();
+
+    fixture.scheduler.expiry = Expiry::Unknown;
+    fixture.scheduler.expire_if_due().await;
+    assert!(!garbage.exists());
+}
+
+#[tokio::test]
 async fn only_a_confirmed_primary_makes_backups_even_if_another_one_is_damaged() {
     let mut fixture = Fixture::new().await;
     let damaged = fixture.dir.path().join(SYSTEM.to_string()).join("backups/20200102T000000Z.json");
