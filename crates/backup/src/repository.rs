@@ -314,7 +314,7 @@ impl Repository {
 
     /// Whether `error` may concern only one file, so that the others are worth trying. A bucket usually fails as a whole.
     pub(crate) fn is_fault_of_entry(&self, error: &RepositoryError) -> bool {
-        !self.store.is_bucket() && matches!(error, RepositoryError::Store { .. })
+        if self.is_bucket() { matches!(error, RepositoryError::Offline { .. }) } else { error.is_unread() }
     }
 }
 

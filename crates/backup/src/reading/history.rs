@@ -25,9 +25,9 @@ impl HistoryFiles {
             match read {
                 Ok(whole) => return Ok(Self { whole, faults, unread_earlier: None }),
                 Err(RepositoryError::Missing { .. }) => {}
-                Err(error @ (RepositoryError::Damaged { .. } | RepositoryError::Store { .. })) => {
+                Err(error) if error.is_unread() || matches!(error, RepositoryError::Damaged { .. }) => {
                     // In an outage, each further request would take its full time.
-                    let may_be_outage = is_unread(&error) && !archive.is_fault_of_entry(&error);
+                    let may_be_outage = error.is_unread() && !archive.is_fault_of_entry(&error);
                     faults.push((timeline, error));
                     if may_be_outage {
                         break;
@@ -44,7 +44,7 @@ impl HistoryFiles {
     pub async fn read_earlier(&mut self, archive: &Repository, timelines: &[TimelineId]) {
         let latest = latest_of(&self.whole);
         for &timeline in timelines.iter().filter(|timeline| **timeline < latest && !archive.is_bucket()) {
-            self.unread_earlier = archive.history(Some(timeline)).await.err().filter(is_unread);
+            self.unread_earlier = archive.history(Some(timeline)).await.err().filter(RepositoryError::is_unread);
             if self.unread_earlier.is_some() {
                 return;
             }
@@ -57,17 +57,12 @@ impl HistoryFiles {
         let mut faults = self.faults.iter().filter(|(timeline, _)| *timeline > known).map(|(_, error)| error);
         if with_wal <= known {
             // The failover may have taken back commits, and the next attempt may find out.
-            return faults.find(|error| is_unread(error)).map(ToString::to_string);
+            return faults.find(|error| error.is_unread()).map(ToString::to_string);
         }
         let why =
             faults.next().map_or_else(|| format!("{} is missing", history_file_name(with_wal)), ToString::to_string);
         Some(format!("it has WAL of timeline {with_wal}, but {why}"))
     }
-}
-
-/// Whether the request has failed, so that nothing is known about the content.
-pub(super) fn is_unread(error: &RepositoryError) -> bool {
-    matches!(error, RepositoryError::Store { .. })
 }
 
 fn check(
@@ -122,7 +117,7 @@ impl ArchivedHistory {
     pub async fn read(archive: &Repository, known: TimelineId) -> Result<Self, RepositoryError> {
         let timelines = list_timelines(archive).await?;
         let mut files = HistoryFiles::read(archive, &timelines.with_history).await?;
-        if let Some(index) = files.faults.iter().position(|(_, error)| is_unread(error)) {
+        if let Some(index) = files.faults.iter().position(|(_, error)| error.is_unread()) {
             return Err(files.faults.swap_remove(index).1);
         }
 

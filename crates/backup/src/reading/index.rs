@@ -286,7 +286,12 @@ impl Index {
 }
 
 fn is_of_manifest(error: &RepositoryError, id: &str) -> bool {
-    let (RepositoryError::Store { object, .. } | RepositoryError::Damaged { object, .. }) = error else { return false };
+    let (RepositoryError::Store { object, .. }
+    | RepositoryError::Offline { object }
+    | RepositoryError::Damaged { object, .. }) = error
+    else {
+        return false;
+    };
     object.ends_with(&format!("/{id}.json"))
 }
 

@@ -10,7 +10,7 @@ use understudy_wal::segment::{SegmentHeader, parse_segment_file_name};
 
 use super::archive::{Archive, Stretch};
 use super::error::ArchiveError;
-use super::history::{HistoryFiles, is_unread, latest_with_wal, list_timelines};
+use super::history::{HistoryFiles, latest_with_wal, list_timelines};
 use super::index::Index;
 use super::part::{Kind, NeededWal, Part, State};
 use crate::repository::{
@@ -210,7 +210,7 @@ impl ArchivedWal {
     /// Why it is not known what the archive contains.
     pub(super) fn unknown(&self) -> Option<String> {
         let url = self.repository.url();
-        let unread = self.files.faults.iter().map(|(_, error)| error).find(|error| is_unread(error));
+        let unread = self.files.faults.iter().map(|(_, error)| error).find(|error| error.is_unread());
         let of_history = unread.or(self.lost_history()).or(self.files.unread_earlier.as_ref()).map(ToString::to_string);
         let of_segment = self.segments.iter().find_map(|ListedSegment { listed, .. }| {
             Some(format!("WAL segment {} in {url} cannot be read: {}", listed.name, listed.fault.as_ref()?))

@@ -33,6 +33,9 @@ pub enum RepositoryError {
         /// What is wrong and what to do. Never contains credentials.
         reason: String,
     },
+    /// The bucket works, but does not deliver this object.
+    #[error("cannot read {object}: it is in an offline storage class; move it back to the standard class")]
+    Offline { object: String },
     /// Another server archives to the same place, or this cluster's directory was copied.
     #[error(
         "{object} exists already with different content and was not changed: if another cluster uses this repository, \
@@ -87,6 +90,11 @@ impl RepositoryError {
         } else {
             Self::Damaged { object, reason }
         }
+    }
+
+    /// Whether a request has failed, so that nothing is known about the content.
+    pub fn is_unread(&self) -> bool {
+        matches!(self, Self::Store { .. } | Self::Offline { .. })
     }
 
     /// For `map_err`: adds the operation and the path to an IO error of a local file.

@@ -108,7 +108,8 @@ impl Repository {
             || match self.check_object(digest).await {
                 Ok(()) => return Ok(Put::Identical),
                 Err(RepositoryError::Missing { .. }) => false,
-                Err(RepositoryError::Damaged { .. } | RepositoryError::Store { .. }) => true,
+                Err(RepositoryError::Damaged { .. }) => true,
+                Err(error) if error.is_unread() => true,
                 Err(error) => return Err(error),
             };
         if replaces {

@@ -23,7 +23,7 @@ use understudy_types::{Cloud, RepositoryUrl, run_blocking};
 
 pub(super) use self::cipher::Cipher;
 pub(crate) use self::directory::find_entry;
-use self::explain::{explain, is_deletion_throttled, is_missing_object};
+use self::explain::{explain, is_deletion_throttled, is_missing_object, is_offline};
 pub use self::key_file::PublicKey;
 use self::keys::Keys;
 pub(super) use self::keys::names_of as key_names;
@@ -253,6 +253,7 @@ impl Store {
                 self.answers.fetch_add(1, Ordering::Relaxed);
                 Ok(done)
             }
+            Ok(Err(error)) if is_offline(&error) => Err(RepositoryError::Offline { object: self.url_of(path) }.into()),
             Ok(Err(error)) if is_missing_object(&error) => {
                 Err(RepositoryError::Missing { object: self.url_of(path) }.into())
             }

@@ -104,7 +104,9 @@ impl Repository {
         for system_id in Self::clusters(self.url()).await? {
             let other = self.of_other(system_id);
             // A history that cannot be read looks like that of a stranger.
-            if let Err(error @ (RepositoryError::Store { .. } | RepositoryError::Key(_))) = other.history(None).await {
+            if let Err(error) = other.history(None).await
+                && (error.is_unread() || matches!(error, RepositoryError::Key(_)))
+            {
                 return Err(error);
             }
             if descends_from(&other.any_history().await, self.system_id) {

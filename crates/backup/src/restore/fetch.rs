@@ -99,11 +99,11 @@ impl Skipped {
         self.ids.push(id.clone());
         let mut other = match plan(&damaged.repository, request, None, &self.ids).await {
             Ok(other) if other.archive.locate(other.backup.at.lsn).await?.reaches(at.lsn) => other,
-            Err(error @ RestoreError::Repository(RepositoryError::Store { .. } | RepositoryError::Key(_))) => {
-                return Err(error);
+            Err(RestoreError::Repository(error)) if error.is_unread() || matches!(error, RepositoryError::Key(_)) => {
+                return Err(error.into());
             }
             // The next attempt may succeed.
-            Ok(_) | Err(_) if matches!(damage, RepositoryError::Store { .. }) => return Err(damage.into()),
+            Ok(_) | Err(_) if damage.is_unread() => return Err(damage.into()),
             Ok(_) | Err(_) => return Err(RestoreError::DamagedBackup { id, damage }),
         };
         self.warnings

@@ -56,7 +56,7 @@ async fn is_contradicted(plan: &Plan) -> Result<bool, RepositoryError> {
         Ok(Some(segment)) => Ok(contradicts(backup, segment, &archive.history).await),
         // The replay reports damage.
         Ok(None) | Err(RepositoryError::Damaged { .. }) => Ok(false),
-        Err(RepositoryError::Store { .. }) if plan.limit.lsn <= backup.at.lsn => Ok(false),
+        Err(error) if error.is_unread() && plan.limit.lsn <= backup.at.lsn => Ok(false),
         Err(error) => Err(error),
     }
 }

@@ -22,7 +22,6 @@ use tokio::sync::watch;
 use understudy_backup::follow::recovery::{Promotion, Recovery};
 use understudy_backup::follow::{CommandArchive, FollowError, Replayed};
 use understudy_backup::new_cluster::NewCluster;
-use understudy_backup::repository::RepositoryError;
 use understudy_backup::restore::{Progress, RestoreError};
 use understudy_backup::succession::{STEP_INTERVAL, Settled, Succession};
 use understudy_engine::Engine;
@@ -142,7 +141,7 @@ impl RecoveryTask {
         let fetching = async {
             loop {
                 match self.fetch(&progress).await {
-                    Err(RestoreError::Repository(error @ RepositoryError::Store { .. })) => {
+                    Err(RestoreError::Repository(error)) if error.is_unread() => {
                         self.node.set_waiting_for(Some("this server waits for the archive".to_owned()));
                         self.node.show_problem(Some(error.to_string()));
                         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -12,11 +12,17 @@ const METADATA_ADDRESS: &str = "169.254.169.254";
 const NO_BUCKET: [&str; 3] = ["NoSuchBucket", "ContainerNotFound", "container does not exist"];
 /// The variants of the error do not tell this for a list, a deletion in Azure, or a request for a token.
 const DENIED: [&str; 4] = ["code: 401", "code: 403", "performing token request", "InvalidAuthenticationInfo"];
+/// How S3 and Azure refuse to read an object in an archive tier. Google has no such tier.
+const OFFLINE: [&str; 3] = ["InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"];
 /// How Azure and S3 put off one deletion of a batch that succeeds as a whole.
 const PUT_OFF: [&str; 5] = ["(code: 429)", "(code: 500)", "(code: 503)", "(code: SlowDown)", "(code: InternalError)"];
 
 pub(super) fn is_deletion_throttled(error: &object_store::Error) -> bool {
     mentions(&with_causes(error), &PUT_OFF)
+}
+
+pub(super) fn is_offline(error: &object_store::Error) -> bool {
+    mentions(&with_causes(error), &OFFLINE)
 }
 
 /// A missing bucket has the same HTTP status as a missing object.

@@ -46,6 +46,22 @@ pub fn bucket(endpoint: &str, more: &[(&str, &str)]) -> Result<Store, Repository
 }
 
 #[tokio::test]
+async fn only_an_offline_object_is_a_fault_of_one_entry() {
+    for (status, code, is_offline) in
+        [(403, "InvalidObjectState", true), (409, "BlobArchived", true), (403, "InvalidAccessKeyId", false)]
+    {
+        let endpoint = serve_bodies(move |_, _| (status, format!("<Error><Code>{code}</Code></Error>").into())).await;
+        let variables = CREDENTIALS.into_iter().chain([("AWS_ENDPOINT_URL", endpoint.as_str())]);
+        let repository = super::s3::open("s3://backups", variables).expect("valid");
+
+        let error = repository.store.read("object").await.expect_err("not read");
+        assert!(error.is_unread(), "{error}");
+        assert_eq!(repository.is_fault_of_entry(&error), is_offline, "{error}");
+        assert_eq!(error.to_string().contains("AWS_ACCESS_KEY_ID"), !is_offline, "{error}");
+    }
+}
+
+#[tokio::test]
 async fn nothing_is_stored_in_a_bucket_that_ignores_conditional_writes() {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&requests);
