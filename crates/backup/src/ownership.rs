@@ -25,6 +25,21 @@ const MARKERS: [&str; 4] = [IDENTITY, RESTORING, RESTORED, RESTORED_NEW];
 const WRITTEN: [&str; 11] =
     [AGES, CHECKPOINTS, DAMAGED, FETCHED, LOCK, PROMISES, RAFT, STORE, WAL, WAL_NEW, WAL_PREFIX];
 
+/// The account to which `dir` belongs or will belong, if that is another one than root, and this process is root.
+pub fn other_owner(dir: &Path) -> Option<u32> {
+    let dir = std::path::absolute(dir).ok().filter(|_| geteuid().is_root())?;
+    let existing = dir.ancestors().find_map(|dir| dir.metadata().ok())?;
+    Some(existing.uid()).filter(|owner| *owner != 0)
+}
+
+/// The warning of a command that root runs on the data directory of another account. A server gives no file away.
+pub fn start_as_owner(data_dir: &Path) -> Option<String> {
+    let owner = other_owner(data_dir)?;
+    Some(format!(
+        "the data belongs to the account with the id {owner}, so start the server as that account, not as root"
+    ))
+}
+
 /// Gives `path` to the owner of its directory.
 pub fn inherit(path: &Path) {
     inherit_or(path, || None);
@@ -174,6 +189,13 @@ mod tests {
 
         let note = dir.path().join(format!("{}/checks/a.damaged", repository.system_id()));
         assert_eq!(note.ancestors().take(3).map(owner).collect::<Vec<_>>(), [server; 3]);
+    }
+
+    #[test]
+    fn root_learns_who_will_own_a_new_directory() {
+        let (dir, server) = of_server();
+        assert_eq!(other_owner(&dir.path().join("new/data")), geteuid().is_root().then_some(server));
+        assert_eq!(other_owner(Path::new("/")), None);
     }
 
     #[test]

@@ -58,6 +58,7 @@ pub use self::request::{FollowedTimeline, Request, Then};
 pub use self::target::{Target, time_text};
 use crate::lock::lock;
 use crate::new_cluster::{self, NewCluster};
+use crate::ownership;
 use crate::reading::command::Absent;
 use crate::repository::Repository;
 use crate::succession::{Claim, Succession, SuccessionError};
@@ -178,6 +179,7 @@ pub async fn restore(
     progress: &watch::Sender<Progress>,
 ) -> Result<Restored, RestoreError> {
     let begun = find_begun(data_dir, request)?;
+    let of_owner = ownership::start_as_owner(data_dir);
     // Otherwise nothing is written until the restore has a plan.
     let writes_now = begun.is_some() || request.restore_command.is_some();
     let held = writes_now.then(|| lock(data_dir)).transpose()?;
@@ -191,7 +193,7 @@ pub async fn restore(
                 cluster,
                 backup: None,
                 wal_end: WalEnd::EarlierRun,
-                warnings: Vec::new(),
+                warnings: Vec::from_iter(of_owner),
                 is_complete: false,
                 leftovers,
             });
@@ -201,7 +203,9 @@ pub async fn restore(
     let mut succession = start.succession(then);
     succession.check().await?;
     let outcome = Box::pin(run(start, &mut succession, then, data_dir, held, progress)).await;
-    outcome.map_err(|error| after_claim(error, &succession))
+    let mut restored = outcome.map_err(|error| after_claim(error, &succession))?;
+    restored.warnings.extend(of_owner);
+    Ok(restored)
 }
 
 /// Adds the way back to an `error` after which the old cluster stays fenced.

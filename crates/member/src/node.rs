@@ -170,6 +170,7 @@ impl Node {
         let me = Me { node_id: identity.node_id, incarnation: Incarnation::new(random_u64()?) };
         tracing::info!(name = %config.name, node_id = %me.node_id, incarnation = %me.incarnation,
             data_dir = %config.data_dir.display(), "starting");
+        data_dir.warn_of_other_owner();
         let path = data_dir.path().to_owned();
         let gate = Arc::new(Gate::new(me, run_blocking(move || admission::read_marks(&path)).await));
         let control = start_raft(&config, loss.as_ref(), &data_dir, &machine.dialer, Arc::clone(&gate)).await?;

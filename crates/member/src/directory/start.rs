@@ -9,7 +9,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use understudy_backup::follow::recovery::Recovery;
 use understudy_backup::new_cluster::{self, NewCluster};
-use understudy_backup::{private, restore};
+use understudy_backup::{ownership, private, restore};
 use understudy_types::data_dir::{IDENTITY, LOCK, State, WAL};
 use understudy_types::{NodeName, SegmentSize, SystemId, run_blocking};
 use understudy_wal::files::{Files, RealFiles};
@@ -129,6 +129,18 @@ impl DataDir {
 
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Unlike a command, a server leaves its files with root.
+    pub(crate) fn warn_of_other_owner(&self) {
+        if let Some(owner) = ownership::other_owner(&self.path) {
+            tracing::warn!(
+                owner,
+                data_dir = %self.path.display(),
+                "this server runs as root in the directory of another account, which cannot use the new files; run chown -R \
+                 before that account starts a server here"
+            );
+        }
     }
 
     /// Binds the directory to a cluster with WAL segments of this size. Fails if it already belongs to another one.

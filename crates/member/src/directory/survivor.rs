@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use understudy_backup::new_cluster::{self, NewCluster};
+use understudy_backup::ownership;
 use understudy_backup::repository::{Repository, without_key};
 use understudy_backup::restore::{Leftovers, Reachable};
 use understudy_backup::salvage::intact::{Intact, open_log};
@@ -269,10 +270,11 @@ impl Survivor {
             gain.is_behind |= rest.is_behind;
             gain.problem = rest.until.map(|until| format!("WAL up to {until} was archived meanwhile")).or(rest.problem);
         }
-        let (standing, warnings) = match self.decide(order, Some(&new)).await {
+        let (standing, mut warnings) = match self.decide(order, Some(&new)).await {
             Ok(decided) => decided,
             Err(refusal) => return Ok(Err(refusal)),
         };
+        warnings.extend(ownership::start_as_owner(&data_dir));
         let url = &self.state.settings.archive_url;
         let new = new.succeeding(standing, url, url);
 
