@@ -104,9 +104,11 @@ impl Repository {
         Self { system_id, ..self.clone() }
     }
 
-    /// The repository at the URL of this one with `/dir` appended, which does not have to exist yet.
+    /// The repository at the URL of this one with `/dir` appended, which does not have to exist yet. Both have the same
+    /// [`Repository::received_dir`].
     pub fn below(self, dir: &str) -> Self {
-        Self { store: self.store.below(dir), ..self }
+        let unfinished_dir = self.unfinished_root();
+        Self { store: self.store.below(dir), unfinished_dir, ..self }
     }
 
     /// Like [`Repository::open`]. Without `system_id`, the repository must contain only one cluster.
@@ -159,8 +161,11 @@ impl Repository {
     /// Where the newest part of a copy of the WAL is; see [`crate::wal_copy`]. `None` if the repository cannot hold it, and no
     /// other directory was given.
     pub fn received_dir(&self) -> Option<PathBuf> {
-        let own = || self.store.directory().filter(|_| !self.is_encrypted());
-        Some(self.unfinished_dir.clone().or_else(own)?.join(self.path("received")))
+        Some(self.unfinished_root()?.join(self.path("received")))
+    }
+
+    fn unfinished_root(&self) -> Option<PathBuf> {
+        self.unfinished_dir.clone().or_else(|| self.store.directory().filter(|_| !self.is_encrypted()))
     }
 
     /// A mistyped directory must not look like a copy without further commits.

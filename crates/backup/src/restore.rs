@@ -52,8 +52,8 @@ use self::journal::{Journal, Stage, begin, find_begun, is_fetched, write_journal
 pub use self::outcome::{Leftovers, Restored, WalEnd};
 use self::plan::{Plan, plan, resume};
 pub use self::reader::RestoredKeys;
-pub use self::replay::catch_up;
 use self::replay::replay;
+pub use self::replay::{catch_up, catch_up_with_received};
 pub use self::request::{FollowedTimeline, Request, Then};
 pub use self::target::{Target, time_text};
 use crate::lock::lock;

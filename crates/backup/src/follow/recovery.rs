@@ -33,7 +33,7 @@ use crate::restore::error::RestoreError;
 use crate::restore::fetch::fetch_any;
 use crate::restore::journal::{Journal, Stage, begin, is_fetched, read_journal, remove_journal, write_journal};
 use crate::restore::plan::{plan_standby, resume};
-use crate::restore::replay::{apply_all, catch_up, continuation};
+use crate::restore::replay::{apply_all, catch_up, catch_up_with_received, continuation};
 use crate::restore::{Progress, Request, Target, after_claim, describe, users};
 use crate::succession::{Settled, Succession};
 
@@ -335,12 +335,38 @@ impl Recovery {
                 .await
                 .map(|()| Replayed::All)?,
         };
+        self.check_followable(&repository).await.map(|()| replayed)
+    }
+
+    /// Like [`Recovery::replay`], for a promotion. It also takes the incomplete segment of `wal receive`.
+    pub async fn replay_all(&mut self, engine: &Engine) -> Result<Replayed, FollowError> {
+        let history = Arc::new(self.timelines(&self.journal.data.history)?);
+        let repository = self.repository()?;
+        let of_command = match &mut self.command {
+            Some(command) => {
+                command.replay(engine, continuation(engine, repository.clone(), Arc::clone(&history))?).await
+            }
+            None => Ok(Replayed::All),
+        };
+
+        // An operator who accepts the failure of the command still gets what the repository has.
+        let of_repository = match of_command {
+            Ok(Replayed::Part) => Ok(()),
+            Ok(Replayed::All) | Err(_) => catch_up_with_received(engine, repository.clone(), history).await,
+        };
+
+        let replayed = of_command?;
+        of_repository?;
+        self.check_followable(&repository).await.map(|()| replayed)
+    }
+
+    async fn check_followable(&self, repository: &Repository) -> Result<(), FollowError> {
         repository.check_undisputed().await?;
-        self.unusable_wal.clone().map_or(Ok(replayed), |why| Err(FollowError::Unfollowable { why }))
+        self.unusable_wal.clone().map_or(Ok(()), |why| Err(FollowError::Unfollowable { why }))
     }
 
     /// Applies all WAL that `engine` has, and takes a step of the `attempt`, which is `None` at first. After `None`, the caller
-    /// replays the archive, and calls again. After a success, [`Recovery::promote`] must follow.
+    /// calls [`Recovery::replay_all`], and then this again. After a success, [`Recovery::promote`] must follow.
     pub async fn take_over(
         &mut self,
         engine: &Engine,
@@ -359,8 +385,14 @@ impl Recovery {
             findings.push((Kind::Notice, why.to_owned()));
         }
 
+        let repository = self.repository()?;
+        if !self.is_paused() && repository.is_encrypted() && !repository.is_at(&wanted.data.settings.archive_url) {
+            let why = "if \"wal receive\" writes here, only a restore with --unfinished-dir gets its last commits";
+            findings.push((Kind::Notice, why.to_owned()));
+        }
+
         let order = Order { way: Way::Promote, intent, accepts_loss, has_target: self.is_paused() };
-        let first = Succession::new(order, self.repository()?, self.key_file.clone(), self.journal.promoted_as);
+        let first = Succession::new(order, repository, self.key_file.clone(), self.journal.promoted_as);
         let succession = attempt.get_or_insert(first);
         let stepping = async {
             apply_all(engine).await?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, Stream, StreamExt};
+use understudy_types::text::with_causes;
 use understudy_types::{Lsn, SegmentNo, SegmentSize, TimelineHistory, TimelineId, run_blocking};
 use understudy_wal::segment::{
     SEGMENT_HEADER_BYTES, SegmentHeader, parse_segment_file_name, segment_file_name, segment_file_name_at,
@@ -107,6 +108,13 @@ fn unreadable(segment: &str, error: &DecodeError) -> ArchiveError {
     }
 }
 
+/// `None` if nobody copies WAL to `repository`.
+pub(super) async fn find_received(repository: &Repository) -> Result<Option<ReceivedWal>, ArchiveError> {
+    let repository = repository.clone();
+    let found = run_blocking(move || ReceivedWal::find(&repository)).await;
+    found.map_err(|error| ArchiveError::Received { why: with_causes(&error) })
+}
+
 impl Archive {
     /// The complete segments along all of `history`.
     pub fn along(repository: Repository, segment_size: SegmentSize, history: Arc<TimelineHistory>) -> Self {
@@ -118,6 +126,19 @@ impl Archive {
             received: None,
             needed_until: Lsn::MAX,
         }
+    }
+
+    /// Adds the newest part of a copy of the WAL. Must precede [`Self::locate`], because a segment leaves that part only when the
+    /// archive has it. After an error, the complete segments can still be read.
+    pub async fn add_received(&mut self) -> Result<(), ArchiveError> {
+        let Some(received) = find_received(&self.repository).await? else { return Ok(()) };
+        let timeline = received.timeline();
+        if timeline > self.all.latest() {
+            return Err(ArchiveError::Received { why: format!("the history of its timeline {timeline} is not known") });
+        }
+
+        self.received = Some(Arc::new(received));
+        Ok(())
     }
 
     /// Lists the segments from `from` on, up to the first one that is missing.

@@ -38,6 +38,8 @@ pub enum ArchiveError {
          empty directory after the next backup; {KEEP_OLD_DIRECTORY}"
     )]
     Gap { segment: String },
+    #[error("the WAL in received/ cannot be read: {why}")]
+    Received { why: String },
     #[error("the restore command failed for {name}: {reason}")]
     Command { name: String, reason: String },
 }

@@ -79,20 +79,21 @@ impl Archive {
     }
 }
 
-/// The last record that `repository` has without interruption after `from`, and why later WAL cannot be used. Reads only the
-/// last undamaged segment.
+/// The last record that `repository` has without interruption after `from`, also in `received/`, and why later WAL cannot be used.
+/// Reads only the last undamaged segment.
 pub async fn archived_after(
     repository: Repository,
     history: Arc<TimelineHistory>,
     segment_size: SegmentSize,
     from: Lsn,
 ) -> (Option<Reachable>, Option<ArchiveError>) {
-    let archive = Archive::along(repository, segment_size, history);
+    let mut archive = Archive::along(repository, segment_size, history);
+    let of_received = archive.add_received().await.err();
     let Stretch { from, mut segments, missing } = match archive.locate(from).await {
         Ok(stretch) => stretch,
         Err(error) => return (None, Some(error.into())),
     };
-    let mut problem = missing.map(|segment| ArchiveError::Gap { segment });
+    let mut problem = missing.map(|segment| ArchiveError::Gap { segment }).or(of_received);
     while let Some(segment) = segments.pop() {
         let stretch = Stretch { from, segments: vec![segment], missing: None };
         match std::pin::pin!(archive.scan(stretch, Lsn::MAX, |_| None::<()>)).next().await {

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use understudy_rules::state::{HistoryEntry, timeline_history};
-use understudy_types::text::with_causes;
-use understudy_types::{Lsn, SegmentNo, SegmentSize, TimelineHistory, TimelineId, run_blocking};
+use understudy_types::{Lsn, SegmentNo, SegmentSize, TimelineHistory, TimelineId};
 use understudy_wal::segment::{SegmentHeader, parse_segment_file_name};
 
-use super::archive::{Archive, Stretch};
+use super::archive::{Archive, Stretch, find_received};
 use super::error::ArchiveError;
 use super::history::{HistoryFiles, latest_with_wal, list_timelines};
 use super::index::Index;
@@ -61,9 +60,8 @@ impl ArchivedWal {
         noted.retain(|name| parse_segment_file_name(name, segment_size).is_some());
 
         let mut unusable_wal = None;
-        let copied = Arc::clone(&index.repository);
-        let received = run_blocking(move || ReceivedWal::find(&copied)).await.unwrap_or_else(|error| {
-            unusable_wal = Some(format!("the WAL in received/ cannot be read: {}", with_causes(&error)));
+        let received = find_received(&index.repository).await.unwrap_or_else(|error| {
+            unusable_wal = Some(error.to_string());
             None
         });
 

@@ -165,16 +165,32 @@ pub(crate) fn continuation(
     Ok(Archive::along(repository, segment_size, history))
 }
 
-/// Replays everything that `repository` has after the WAL of `engine`, along `history`. Ends early after `stop`.
+/// Replays the complete segments that `repository` has after the WAL of `engine`, along `history`. Ends early after `stop`.
 pub async fn catch_up(
     engine: &Engine,
     repository: Repository,
     history: Arc<TimelineHistory>,
     stop: &CancellationToken,
 ) -> Result<(), RestoreError> {
-    let (end, archive) = (engine.wal().end(), continuation(engine, repository, history)?);
+    replay_rest(engine, &continuation(engine, repository, history)?, stop).await
+}
+
+/// Like [`catch_up`], for data that becomes a new cluster: it also gets the last commits that `wal receive` has copied.
+pub async fn catch_up_with_received(
+    engine: &Engine,
+    repository: Repository,
+    history: Arc<TimelineHistory>,
+) -> Result<(), RestoreError> {
+    let mut archive = continuation(engine, repository, history)?;
+    let added = archive.add_received().await;
+    replay_rest(engine, &archive, &CancellationToken::new()).await?;
+    Ok(added?)
+}
+
+async fn replay_rest(engine: &Engine, archive: &Archive, stop: &CancellationToken) -> Result<(), RestoreError> {
+    let end = engine.wal().end();
     let Some(stretch) = stop.run_until_cancelled(archive.locate(end.lsn)).await.transpose()? else { return Ok(()) };
     let missing = stretch.missing.clone();
-    replay(engine, &archive, stretch, Limit::NONE, stop, |_| {}).await?;
+    replay(engine, archive, stretch, Limit::NONE, stop, |_| {}).await?;
     missing.map_or(Ok(()), |segment| Err(ArchiveError::Gap { segment }.into()))
 }

@@ -1,11 +1,16 @@
 //! A repository with a copy of the WAL, which has a segment that is not complete yet.
 
+use std::sync::Arc;
+
 use tokio::sync::watch;
+use understudy_backup::follow::recovery::Recovery;
+use understudy_backup::reading::archived_after;
 use understudy_backup::restore::{Progress, Request, Target, Then, restore};
 use understudy_backup::wal_copy::{ReceivedWal, WalCopyError, WalReceiver, begin};
 use understudy_types::{Lsn, Position};
 
-use crate::cluster::{Cluster, content_of};
+use crate::cluster::{Cluster, SIZE, content_of, read};
+use crate::recovery::{catch_up, open_data};
 
 async fn commit(cluster: &mut Cluster, count: usize) {
     for number in 0..count {
@@ -33,6 +38,42 @@ async fn a_restore_contains_what_was_received_last() {
     for (target, end) in [(Target::End, last), (Target::Time(previous.time_us), previous)] {
         assert_eq!(check(&cluster, target).await, end.position.lsn);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_and_a_recovery_get_what_was_received_last_or_say_why_not() {
+    let mut cluster = Cluster::start().await;
+    cluster.back_up().await;
+    commit(&mut cluster, 5).await;
+    cluster.receive_wal().await;
+    let last = cluster.made.last().unwrap().position.lsn;
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut standby = Recovery::begin_standby(&cluster.url(), None, None, dir.path()).await.unwrap();
+    standby.fetch(&watch::Sender::default()).await.unwrap();
+    let engine = open_data(dir.path()).await;
+    catch_up(&mut standby, &engine).await.unwrap();
+    let followed = engine.wal().end().lsn;
+    assert!(followed < last, "a standby follows only complete segments");
+
+    let history = Arc::new(cluster.timelines());
+    let (until, _) = archived_after(cluster.repository.clone(), Arc::clone(&history), SIZE, followed).await;
+    assert_eq!(until.unwrap().lsn, last);
+    standby.replay_all(&engine).await.unwrap();
+    assert!(read(&engine) == cluster.content(&history, |_| true));
+
+    // The promotion may be refused, so the standby must be able to go on within the segment.
+    commit(&mut cluster, 4).await;
+    cluster.receive_wal().await;
+    catch_up(&mut standby, &engine).await.unwrap();
+    assert!(engine.wal().end().lsn > last);
+
+    std::fs::remove_dir_all(cluster.stored("received")).unwrap();
+    std::os::unix::fs::symlink("nowhere", cluster.stored("received")).unwrap();
+    let error = standby.replay_all(&engine).await.unwrap_err().to_string();
+    assert!(error.contains("received/ cannot be read"), "{error}");
+    let (_, problem) = archived_after(cluster.repository.clone(), history, SIZE, followed).await;
+    assert_eq!(problem.unwrap().to_string(), error);
 }
 
 /// Restores, compares the content, and returns the end.

@@ -226,7 +226,8 @@ impl RecoveryTask {
             let replays =
                 of_users.is_none() || requested.as_ref().is_some_and(|request| request.promotion.accepts_loss);
             let before = engine.wal().end();
-            let replayed = if replays { node.catch_up(recovery, engine).await } else { Ok(Replayed::All) };
+            let replayed =
+                if replays { node.catch_up(recovery, engine, requested.is_some()).await } else { Ok(Replayed::All) };
             let has_more = replayed == Ok(Replayed::Part);
             let problem = of_users.into_iter().chain(replayed.err()).reduce(|users, wal| format!("{users}; {wal}"));
             node.show_problem(problem.clone());
@@ -288,7 +289,7 @@ impl NodeHandles {
     }
 
     /// Replays what is archived. The error is a text for users.
-    async fn catch_up(&self, recovery: &mut Recovery, engine: &Engine) -> Result<Replayed, String> {
+    async fn catch_up(&self, recovery: &mut Recovery, engine: &Engine, is_promoting: bool) -> Result<Replayed, String> {
         if recovery.is_paused() {
             return Ok(Replayed::All);
         }
@@ -303,7 +304,7 @@ impl NodeHandles {
             if let Err(error) = recovery.update_settings().await {
                 tracing::warn!(%error, "cannot take the settings of the newest backup");
             }
-            recovery.replay(engine).await
+            if is_promoting { recovery.replay_all(engine).await } else { recovery.replay(engine).await }
         };
         replaying.await.map_err(|error: FollowError| with_causes(&error))
     }

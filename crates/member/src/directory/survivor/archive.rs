@@ -3,11 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use tokio_util::sync::CancellationToken;
 use understudy_backup::archive::ArchivePlace;
 use understudy_backup::reading::{ArchiveError, ArchivedHistory, archived_after};
 use understudy_backup::repository::{Conflict, Repository, RepositoryError};
-use understudy_backup::restore::{REPLAY_RETENTION, Reachable, RestoreError, catch_up};
+use understudy_backup::restore::{REPLAY_RETENTION, Reachable, RestoreError, catch_up_with_received};
 use understudy_engine::Engine;
 use understudy_rules::access::Access;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
@@ -155,7 +154,7 @@ impl OldArchive {
         let (archive, gain) = self.furthest(engine.wal().end().lsn, engine.wal().segment_size()).await;
         let Some(archive) = archive.filter(|_| gain.until.is_some()) else { return gain };
         engine.set_retention(REPLAY_RETENTION);
-        let replayed = catch_up(engine, archive.clone(), Arc::new(self.timelines()), &CancellationToken::new()).await;
+        let replayed = catch_up_with_received(engine, archive.clone(), Arc::new(self.timelines())).await;
         ArchiveGain { problem: replayed.as_ref().err().map(RestoreError::without_advice).or(gain.problem), ..gain }
     }
 }
