@@ -49,6 +49,7 @@ pub use self::access::without_key;
 pub use self::error::RepositoryError;
 pub use self::history::{Conflict, history_text};
 pub(crate) use self::history::{history_file_name, latest_of};
+use self::manifest::KnownManifests;
 pub use self::manifest::{BackupManifest, Listing};
 pub(crate) use self::manifest::{seal, unseal};
 pub(crate) use self::objects::StoredObjects;
@@ -64,6 +65,8 @@ pub struct Repository {
     system_id: SystemId,
     /// See [`Repository::with_unfinished_dir`].
     unfinished_dir: Option<PathBuf>,
+    /// See [`Repository::remembering_manifests`].
+    known_manifests: Option<KnownManifests>,
 }
 
 /// The timelines of an archive, in ascending order.
@@ -86,7 +89,12 @@ impl Repository {
     /// Checks the URL. The repository does not have to be reachable. Credentials for a bucket come from the usual variables in
     /// the environment, such as `AWS_ACCESS_KEY_ID`.
     pub fn open(url: &str, system_id: SystemId, encryption: Encryption) -> Result<Self, RepositoryError> {
-        Ok(Self { store: Store::shared(url)?.with_encryption(encryption, system_id), system_id, unfinished_dir: None })
+        Ok(Self {
+            store: Store::shared(url)?.with_encryption(encryption, system_id),
+            system_id,
+            unfinished_dir: None,
+            known_manifests: None,
+        })
     }
 
     /// The repository of `archive_url`.
@@ -101,14 +109,14 @@ impl Repository {
 
     /// The part of the same repository that belongs to another cluster.
     pub fn of_other(&self, system_id: SystemId) -> Self {
-        Self { system_id, ..self.clone() }
+        Self { system_id, known_manifests: None, ..self.clone() }
     }
 
     /// The repository at the URL of this one with `/dir` appended, which does not have to exist yet. Both have the same
     /// [`Repository::received_dir`].
     pub fn below(self, dir: &str) -> Self {
         let unfinished_dir = self.unfinished_root();
-        Self { store: self.store.below(dir), unfinished_dir, ..self }
+        Self { store: self.store.below(dir), unfinished_dir, known_manifests: None, ..self }
     }
 
     /// Like [`Repository::open`]. Without `system_id`, the repository must contain only one cluster.
@@ -137,7 +145,7 @@ impl Repository {
 
     #[cfg(test)]
     pub(crate) fn in_store(store: Arc<dyn object_store::ObjectStore>, system_id: SystemId) -> Self {
-        Self { store: Store::with(store), system_id, unfinished_dir: None }
+        Self { store: Store::with(store), system_id, unfinished_dir: None, known_manifests: None }
     }
 
     /// Without a slash at its end.

@@ -228,9 +228,11 @@ async fn run(
     progress: &watch::Sender<Progress>,
 ) -> Result<Restored, RestoreError> {
     let (mut plan, absent) = start.collect_and_plan(data_dir, progress).await?;
+    let access = users::newest_for(&plan.repository, &plan.backups).await?;
     let _lock = held.map_or_else(|| lock(data_dir), Ok)?;
     let Start { request, interrupted, paused, regained, .. } = start;
-    let mut journal = interrupted.map_or_else(|| begin(data_dir, &request, &plan, Stage::Restoring, &regained), Ok)?;
+    let mut journal =
+        interrupted.map_or_else(|| begin(data_dir, &request, &plan, access, Stage::Restoring, &regained), Ok)?;
     if !is_fetched(data_dir) {
         fetch_any(&mut plan, &mut journal, &request, data_dir, progress).await?;
         // A failover during the download may have taken back WAL of the plan. The last look reports an error.
@@ -262,14 +264,16 @@ pub async fn dry_run(request: &Request, data_dir: Option<&Path>) -> Result<Resto
     let begun = data_dir.map(|dir| find_begun(dir, request)).transpose()?.flatten();
     let start = Start::new(request, data_dir.zip(begun)).await?;
     let mut plan = start.plan().await?;
+    let access = users::newest_for(&plan.repository, &plan.backups).await?;
+    let of_users = users::warnings(&plan.repository, &plan.backups, &access).await?;
     if !data_dir.is_some_and(is_fetched) {
         find_whole(&mut plan, &start.request).await?;
     }
-    plan.warnings.extend(users::warnings(&plan.repository, &plan.access).await?);
+    plan.warnings.extend(of_users);
     let Plan { archive, backup, limit, .. } = &plan;
     let last = archive.last_record(backup, archive.locate(backup.at.lsn).await?, limit.lsn).await?;
     let timeline = archive.history.timeline_at(Lsn::new(last.lsn.get().saturating_sub(1))).unwrap_or_default();
-    let journal = Journal::new(&start.request, &plan, Stage::Restoring, &start.regained)?;
+    let journal = Journal::new(&start.request, &plan, access, Stage::Restoring, &start.regained)?;
     let cluster = journal.cluster_at(Position::new(timeline, last.lsn), last.time_us)?;
     plan.warnings.extend(start.succession(Then::Promote).preview(&cluster).await);
     Ok(Restored::new(cluster, plan, start.paused.is_some(), &Absent::new()))

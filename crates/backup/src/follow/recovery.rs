@@ -102,7 +102,8 @@ impl Recovery {
             Request { system_id, key_file: key_file.map(Path::to_owned), ..Request::everything(url.to_owned()) };
         let repository = request.repository(system_id).await?;
         let plan = plan_standby(&repository, &request).await?;
-        let journal = begin(data_dir, &request, &plan, Stage::Following, &[])?;
+        let access = users::newest_for(&repository, &plan.backups).await?;
+        let journal = begin(data_dir, &request, &plan, access, Stage::Following, &[])?;
         Ok(Self { key_file: request.key_file, ..Self::new(data_dir, journal) })
     }
 
@@ -201,7 +202,8 @@ impl Recovery {
         let is_due = self.manifests_read_at.is_none_or(|at| at.elapsed() >= MANIFESTS_INTERVAL);
         let newer = async {
             if is_due {
-                needed = users::needed(&repository).await?.filter(|needed| *needed > known.revision);
+                let backups = repository.manifests().await?.readable;
+                needed = users::needed_by(&backups).filter(|needed| *needed > known.revision);
             }
             users::newer(&repository, known, needed).await
         };
@@ -279,7 +281,7 @@ impl Recovery {
             return Ok(repository.clone());
         }
         let encryption = Encryption::with_key_file(self.key_file.as_deref());
-        let opened = Repository::open(self.url(), self.journal.data.old_system_id, encryption)?;
+        let opened = Repository::open(self.url(), self.journal.data.old_system_id, encryption)?.remembering_manifests();
         Ok(self.repository.get_or_init(|| opened).clone())
     }
 

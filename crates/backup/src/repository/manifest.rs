@@ -2,7 +2,11 @@
 //!
 //! The last entry of the JSON object is the SHA-256 of all text before that entry, so that a changed byte is found.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use chrono::{DateTime, NaiveDateTime, Utc};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use understudy_rules::members::sources::BackupDoubts;
@@ -10,8 +14,9 @@ use understudy_rules::settings::Settings;
 use understudy_rules::state::HistoryEntry;
 use understudy_types::{ClusterVersion, Feature, Generation, NodeName, Position, SegmentSize, SystemId};
 
+use super::checks::Fingerprint;
 use super::error::RepositoryError;
-use super::{Put, Repository};
+use super::{Listed, Put, Repository};
 use crate::seed::digest::{Algorithm, Hasher};
 use crate::seed::manifest::{Digest, FileEntry};
 
@@ -146,6 +151,9 @@ impl<T> Listing<T> {
     }
 }
 
+/// The manifests that were read, by their file names, with what the list showed of each.
+pub(super) type KnownManifests = Arc<Mutex<BTreeMap<String, (Fingerprint, BackupManifest)>>>;
+
 /// The part of a manifest that every version can read.
 #[derive(Deserialize)]
 struct Format {
@@ -159,6 +167,12 @@ pub(super) fn digest_of(text: &str) -> Digest {
 }
 
 impl Repository {
+    /// The result and its clones list the backups each time, but read a manifest again only if its size or its time has changed.
+    /// This is for those who take data out. Whoever checks or deletes must read everything afresh.
+    pub(crate) fn remembering_manifests(self) -> Self {
+        Self { known_manifests: Some(KnownManifests::default()), ..self }
+    }
+
     fn manifest_path(&self, id: &str) -> String {
         self.path(&format!("backups/{id}.json"))
     }
@@ -178,18 +192,38 @@ impl Repository {
     /// Like [`Repository::backups`], without the doubts that arose later.
     pub async fn manifests(&self) -> Result<Listing<BackupManifest>, RepositoryError> {
         let mut backups = Listing::<BackupManifest>::default();
-        for listed in self.store.list_each(&self.path("backups")).await? {
+        let entries = self.store.list_each(&self.path("backups")).await?;
+        if let Some(known) = &self.known_manifests {
+            let listed: BTreeMap<_, _> = entries.iter().flatten().map(|it| (&it.name, Fingerprint::of(it))).collect();
+            known.lock().retain(|name, (read_as, _)| listed.get(name) == Some(read_as));
+        }
+
+        for listed in entries {
             match listed {
                 Ok(listed) if listed.name.ends_with(".json") => {
                     // A key that cannot be read is no fault of this manifest.
                     self.store.cipher().await?;
-                    backups.add(self.read_manifest(&self.path(&format!("backups/{}", listed.name))).await)?;
+                    backups.add(self.listed_manifest(&listed).await)?;
                 }
                 Ok(_) => {}
                 Err(error) => backups.unreadable.push(error),
             }
         }
         Ok(backups)
+    }
+
+    async fn listed_manifest(&self, listed: &Listed) -> Result<Option<BackupManifest>, RepositoryError> {
+        let path = self.path(&format!("backups/{}", listed.name));
+        let Some(known) = &self.known_manifests else { return self.read_manifest(&path).await };
+        if let Some((_, manifest)) = known.lock().get(&listed.name) {
+            return Ok(Some(manifest.clone()));
+        }
+
+        let read = self.read_manifest(&path).await?;
+        if let Some(manifest) = &read {
+            known.lock().insert(listed.name.clone(), (Fingerprint::of(listed), manifest.clone()));
+        }
+        Ok(read)
     }
 
     /// `None` if an expiry has removed the object since it was listed.

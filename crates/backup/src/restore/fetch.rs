@@ -58,7 +58,7 @@ pub(crate) async fn fetch_any(
         fs::remove_dir_all(&store).map_err(RestoreError::io("remove", &store))?;
         remove_if_present(&prefix)?;
         RealFiles.sync_dir(data_dir).map_err(RestoreError::io("sync", data_dir))?;
-        *journal = begin(data_dir, request, plan, journal.stage, &journal.regained)?;
+        *journal = begin(data_dir, request, plan, journal.data.access.clone(), journal.stage, &journal.regained)?;
     }
 }
 

@@ -101,10 +101,11 @@ impl Replayed<'_> {
     /// `earlier` are the users of the paused restore that this one continues.
     pub async fn finish(&mut self, then: Then, earlier: Option<Access>) -> Result<(), RestoreError> {
         // The users may have changed since the restore began, which may have been in an earlier run.
-        let known = [users::newest(&self.plan.repository).await?, self.journal.data.access.clone()];
+        let backups = self.plan.repository.manifests().await?.readable;
+        let known = [users::newest_for(&self.plan.repository, &backups).await?, self.journal.data.access.clone()];
         let newest = known.into_iter().chain(earlier).max_by_key(|access| (access.revision, !users::is_locked(access)));
         self.cluster.access = newest.unwrap_or_default();
-        self.plan.warnings.extend(users::warnings(&self.plan.repository, &self.cluster.access).await?);
+        self.plan.warnings.extend(users::warnings(&self.plan.repository, &backups, &self.cluster.access).await?);
         self.journal.data = self.cluster.clone();
         self.cluster.access = self.journal.access();
 

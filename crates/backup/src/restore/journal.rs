@@ -84,7 +84,13 @@ fn random_system_id() -> Result<SystemId, RestoreError> {
 }
 
 impl Journal {
-    pub fn new(request: &Request, plan: &Plan, stage: Stage, regained: &[Change]) -> Result<Self, RestoreError> {
+    pub fn new(
+        request: &Request,
+        plan: &Plan,
+        access: Access,
+        stage: Stage,
+        regained: &[Change],
+    ) -> Result<Self, RestoreError> {
         let backup = &plan.backup;
         let data = NewCluster {
             former_members: BTreeMap::new(),
@@ -97,7 +103,7 @@ impl Journal {
             settings: new_cluster::settings(&backup.settings, false),
             old_archive_command: backup.settings.archive_command.clone(),
             reason: String::new(),
-            access: plan.access.clone(),
+            access,
             predecessor: None,
             rewind: None,
         };
@@ -154,10 +160,11 @@ pub(crate) fn begin(
     data_dir: &Path,
     request: &Request,
     plan: &Plan,
+    access: Access,
     stage: Stage,
     regained: &[Change],
 ) -> Result<Journal, RestoreError> {
-    let journal = Journal::new(request, plan, stage, regained)?;
+    let journal = Journal::new(request, plan, access, stage, regained)?;
     write_journal(data_dir, &journal)?;
     Ok(journal)
 }

@@ -1,13 +1,12 @@
 //! Decides what a restore needs, without writing anything: the timelines, the backup, and the archived WAL after it.
 
-use understudy_rules::access::Access;
 use understudy_rules::state::HistoryEntry;
 use understudy_types::{Lsn, TimelineHistory};
 
 use super::error::{Reachable, RestoreError};
 use super::journal::Journal;
 use super::target::{Limit, Target};
-use super::{FollowedTimeline, Request, users};
+use super::{FollowedTimeline, Request};
 use crate::new_cluster::NewCluster;
 use crate::reading::archive::Archive;
 use crate::reading::{ArchiveError, Index};
@@ -21,13 +20,14 @@ pub(crate) struct Plan {
     /// The timelines that are followed.
     pub history: Vec<HistoryEntry>,
     pub limit: Limit,
-    pub access: Access,
+    /// All that are readable and were not skipped.
+    pub backups: Vec<BackupManifest>,
     /// Why the result may be less than the user expects.
     pub warnings: Vec<String>,
 }
 
 impl Plan {
-    async fn new(
+    fn new(
         index: &Index,
         request: &Request,
         backup: &BackupManifest,
@@ -53,8 +53,8 @@ impl Plan {
 
         let repository = Repository::clone(&index.repository);
         let archive = Archive { needed_until: limit.lsn, ..index.wal().along(&history)? };
-        let access = users::newest(&repository).await?;
-        Ok(Self { repository, backup: backup.clone(), archive, history, limit, access, warnings })
+        let backups = index.backups.clone();
+        Ok(Self { repository, backup: backup.clone(), archive, history, limit, backups, warnings })
     }
 }
 
@@ -94,7 +94,7 @@ pub(crate) async fn plan(
             limit = index.limit(request, &history, &mut warnings).await?;
         }
     }
-    let mut plan = Plan::new(&index, request, backup, history, limit).await?;
+    let mut plan = Plan::new(&index, request, backup, history, limit)?;
     plan.warnings.extend(warnings);
     if let Some(data) = paused {
         plan.backup = continued(data, backup, &plan.archive.history, limit, target)?;
@@ -124,7 +124,7 @@ fn continued(
 pub(crate) async fn plan_standby(repository: &Repository, request: &Request) -> Result<Plan, RestoreError> {
     let index = Index::for_restore(repository, None, &[]).await?;
     let backup = index.best_before(Limit::NONE, &request.target, &index.wal().history, &mut Vec::new()).await?;
-    Plan::new(&index, request, backup, index.wal().history.clone(), Limit::NONE).await
+    Plan::new(&index, request, backup, index.wal().history.clone(), Limit::NONE)
 }
 
 /// The plan of a restore that was interrupted. `request` is the one of the journal, perhaps with a restore command.
@@ -138,7 +138,7 @@ pub(crate) async fn resume(
         Err(ArchiveError::UnknownBackup { id, .. }) => return Err(RestoreError::BackupGone { id }),
         found => found?,
     };
-    Plan::new(&index, request, backup, index.wal().history_up_to(journal.timeline)?, journal.limit).await
+    Plan::new(&index, request, backup, index.wal().history_up_to(journal.timeline)?, journal.limit)
 }
 
 /// Checks that the archive has everything up to the limit, as far as this is known before the replay.

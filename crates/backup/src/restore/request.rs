@@ -94,7 +94,7 @@ impl Request {
     pub async fn repository(&self, system_id: Option<SystemId>) -> Result<Repository, RepositoryError> {
         let repository =
             Repository::of_cluster(&self.url, system_id, Encryption::with_key_file(self.key_file.as_deref())).await?;
-        Ok(repository.with_unfinished_dir(self.unfinished_dir.as_deref()))
+        Ok(repository.with_unfinished_dir(self.unfinished_dir.as_deref()).remembering_manifests())
     }
 }
 

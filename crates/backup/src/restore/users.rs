@@ -5,7 +5,7 @@
 
 use understudy_rules::access::Access;
 
-use crate::repository::{Repository, RepositoryError};
+use crate::repository::{BackupManifest, Repository, RepositoryError};
 
 /// Admits nobody. It gives way to stored users of at least this revision.
 pub(crate) fn locked(revision: u64) -> Access {
@@ -18,18 +18,22 @@ pub fn is_locked(access: &Access) -> bool {
 
 /// The users for data of the cluster of `repository`.
 pub async fn newest(repository: &Repository) -> Result<Access, RepositoryError> {
-    // In this order, because users are stored before the manifest that names them.
-    let needed = needed(repository).await?;
+    newest_for(repository, &repository.manifests().await?.readable).await
+}
+
+/// Like [`newest`], if all `backups` were read before. In this order, because users are stored before the manifest that names them.
+pub(crate) async fn newest_for(repository: &Repository, backups: &[BackupManifest]) -> Result<Access, RepositoryError> {
+    let needed = needed_by(backups);
     let stored = repository.access(needed.unwrap_or(0)).await?;
     Ok(stored.or(needed.map(locked)).unwrap_or_default())
 }
 
-/// The highest revision of the users that have protected a backup. Reads all manifests.
-pub(crate) async fn needed(repository: &Repository) -> Result<Option<u64>, RepositoryError> {
-    Ok(repository.manifests().await?.readable.iter().filter_map(|backup| backup.access_revision).max())
+/// The highest revision of the users that have protected one of `backups`.
+pub(crate) fn needed_by(backups: &[BackupManifest]) -> Option<u64> {
+    backups.iter().filter_map(|backup| backup.access_revision).max()
 }
 
-/// What replaces `known`, if anything does. `needed` is the result of [`needed`] if it is above the revision of `known`.
+/// What replaces `known`, if anything does. `needed` is the result of [`needed_by`] if it is above the revision of `known`.
 pub(crate) async fn newer(
     repository: &Repository,
     known: &Access,
@@ -41,10 +45,13 @@ pub(crate) async fn newer(
 
 /// Says where later changes than those in `access` may be. The users of a descendant are never taken, because it may be a test
 /// copy with other admins.
-pub(crate) async fn warnings(repository: &Repository, access: &Access) -> Result<Vec<String>, RepositoryError> {
+pub(crate) async fn warnings(
+    repository: &Repository,
+    backups: &[BackupManifest],
+    access: &Access,
+) -> Result<Vec<String>, RepositoryError> {
     let (url, mut warnings) = (repository.url(), Vec::new());
-    let newest = repository.manifests().await?.readable.pop();
-    if !access.users.is_empty() && newest.is_some_and(|backup| !backup.is_archived_in(repository)) {
+    if !access.users.is_empty() && backups.last().is_some_and(|backup| !backup.is_archived_in(repository)) {
         warnings.push(format!(
             "{url} was not the archive_url of the cluster, so it may lack later changes of users; check them with \
              \"understudy user list\""

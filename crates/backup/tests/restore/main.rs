@@ -14,6 +14,7 @@ mod random_damage;
 mod received;
 mod recovery;
 mod refused;
+mod requests;
 mod too_new;
 mod two_histories;
 mod users;

@@ -17,7 +17,12 @@ pub fn open(
     variables: impl IntoIterator<Item = (impl ToString, impl ToString)>,
 ) -> Result<Repository, RepositoryError> {
     let environment = variables.into_iter().map(|(name, value)| (name.to_string(), value.to_string()));
-    Ok(Repository { store: Store::open(url, environment)?, system_id: SYSTEM, unfinished_dir: None })
+    Ok(Repository {
+        store: Store::open(url, environment)?,
+        system_id: SYSTEM,
+        unfinished_dir: None,
+        known_manifests: None,
+    })
 }
 
 /// The errors of a write, a read, a list and a removal, each of which must fail.
