@@ -43,7 +43,7 @@ use understudy_types::text::with_causes;
 use understudy_types::{Lsn, Position, SegmentSize, SystemId, run_blocking};
 use understudy_wal::files::RealFiles;
 
-use self::collect::{Undelivered, fetch_wal};
+use self::collect::{Answers, fetch_later, fetch_wal};
 pub use self::error::{Late, Reachable, RestoreError};
 use self::fetch::{fetch_any, find_whole};
 use self::finish::{Replayed, renew};
@@ -147,17 +147,17 @@ impl Start {
         &self,
         data_dir: &Path,
         progress: &watch::Sender<Progress>,
-    ) -> Result<(Plan, Absent), RestoreError> {
-        let Some(command) = &self.request.restore_command else { return Ok((self.plan().await?, Absent::new())) };
+    ) -> Result<(Plan, Answers), RestoreError> {
+        let Some(command) = &self.request.restore_command else { return Ok((self.plan().await?, Answers::default())) };
         let on_progress = |done| {
             progress.send_replace(Progress { phase: Phase::Collecting, done, total: 0 });
         };
         let continued = self.interrupted.as_ref().map(|journal| &journal.data).or(self.paused.as_ref());
         let from = continued.map(|data| data.end.lsn);
-        let Undelivered { absent, damage } =
+        let (answers, damage) =
             fetch_wal(&self.repository, &self.request, command, data_dir, from, on_progress).await?;
         match (self.plan().await, damage) {
-            (Ok(plan), _) => Ok((plan, absent)),
+            (Ok(plan), _) => Ok((plan, answers)),
             (
                 Err(RestoreError::TooLate { .. } | RestoreError::Hole { .. } | RestoreError::NotFound { .. }),
                 Some(damage),
@@ -227,7 +227,7 @@ async fn run(
     held: Option<File>,
     progress: &watch::Sender<Progress>,
 ) -> Result<Restored, RestoreError> {
-    let (mut plan, absent) = start.collect_and_plan(data_dir, progress).await?;
+    let (mut plan, mut answers) = start.collect_and_plan(data_dir, progress).await?;
     let access = users::newest_for(&plan.repository, &plan.backups).await?;
     let _lock = held.map_or_else(|| lock(data_dir), Ok)?;
     let Start { request, interrupted, paused, regained, .. } = start;
@@ -237,14 +237,17 @@ async fn run(
         fetch_any(&mut plan, &mut journal, &request, data_dir, progress).await?;
         // A failover during the download may have taken back WAL of the plan. The last look reports an error.
         let fetched = journal.data.clone();
-        if !request.order(then).has_target && renew(&mut plan, &mut journal, &request, &fetched).await.is_ok() {
+        if !request.order(then).has_target
+            && fetch_later(&plan.repository, &request, data_dir, None, &mut answers).await.is_ok()
+            && renew(&mut plan, &mut journal, &request, &fetched).await.is_ok()
+        {
             write_journal(data_dir, &journal)?;
         }
     }
     let (cluster, leftovers) = recover(&plan, &journal, data_dir, progress).await?;
 
     // Only now, so that a backup which cannot be restored stops nobody.
-    let mut data = Replayed { request: &request, data_dir, progress, plan, journal, cluster, leftovers };
+    let mut data = Replayed { request: &request, data_dir, progress, plan, answers, journal, cluster, leftovers };
     let is_complete = match then {
         Then::Promote => Box::pin(data.settle(succession)).await?,
         Then::Pause => {
@@ -253,7 +256,7 @@ async fn run(
         }
     };
     data.finish(then, paused.as_ref().map(|paused| paused.access.clone())).await?;
-    let outcome = Restored::new(data.cluster, data.plan, paused.is_some(), &absent);
+    let outcome = Restored::new(data.cluster, data.plan, paused.is_some(), &data.answers.absent);
     Ok(Restored { is_complete, leftovers: Some(data.leftovers), ..outcome })
 }
 

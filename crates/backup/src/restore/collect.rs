@@ -15,29 +15,35 @@ use crate::reading::command::{Absent, RestoreCommand};
 use crate::reading::{ArchiveError, Index};
 use crate::repository::{Repository, history_file_name};
 
-/// What the command could not deliver.
+/// What the command has said so far.
 #[derive(Default)]
-pub(crate) struct Undelivered {
+pub(crate) struct Answers {
     pub absent: Absent,
-    /// The first damaged segment. It matters only if the target lies after it.
-    pub damage: Option<RestoreError>,
+    /// It has delivered a timeline history, so its archive is away when it denies that file.
+    has_history: bool,
 }
 
-/// Stores in `repository` what the restore command of `request` has, as far as the request may need it. `continued`
-/// is where an earlier restore began, or paused.
-pub(crate) async fn fetch_wal(
+/// The command, after the timeline histories that it has are stored.
+struct Asked<'a> {
+    command: RestoreCommand<'a>,
+    /// It includes those histories.
+    index: Index,
+    /// The command has neither the latest known history nor a later one.
+    missing: Option<ArchiveError>,
+}
+
+async fn store_histories<'a>(
     repository: &Repository,
-    request: &Request,
-    command: &str,
+    request: &'a Request,
+    command: &'a str,
     data_dir: &Path,
-    continued: Option<Lsn>,
-    on_progress: impl Fn(u64),
-) -> Result<Undelivered, RestoreError> {
-    let index = Index::for_restore(repository, None, &[]).await?;
+) -> Result<Asked<'a>, RestoreError> {
+    let mut index = Index::for_restore(repository, None, &[]).await?;
     let oldest = index.oldest();
     let history = index.wal().along(&oldest.history)?.history;
     let oldest = segment_file_name_at(&history, oldest.at.lsn, oldest.segment_size);
     let command = RestoreCommand::new(command, &request.absent_codes, data_dir, oldest, None);
+
     let histories = command.histories(index.wal().latest(), true).await?;
     for history in &histories.found {
         repository.put_history(history).await?;
@@ -47,7 +53,45 @@ pub(crate) async fn fetch_wal(
         command.failed(&history_file_name(index.wal().latest()), format!("{answer}; {hint}"))
     });
 
-    let index = Index::for_restore(repository, None, &[]).await?;
+    if histories.found.last().is_some_and(|latest| latest != index.wal().stored_history()) {
+        index = Index::for_restore(repository, None, &[]).await?;
+    }
+    Ok(Asked { command, index, missing })
+}
+
+/// Stores the timelines that the restore command of `request` has now, and its WAL from `end` on, if that is given. Does nothing
+/// without a command.
+pub(crate) async fn fetch_later(
+    repository: &Repository,
+    request: &Request,
+    data_dir: &Path,
+    end: Option<Lsn>,
+    answers: &mut Answers,
+) -> Result<(), RestoreError> {
+    let Some(command) = &request.restore_command else { return Ok(()) };
+    let Asked { command, index, missing } = store_histories(repository, request, command, data_dir).await?;
+    missing.filter(|_| answers.has_history).map_or(Ok(()), Err)?;
+    let Some(end) = end else { return Ok(()) };
+
+    index.wal().along(&index.wal().history)?.complete(end..Lsn::MAX, &command, || {}).await?;
+    answers.absent = command.into_absent();
+    Ok(())
+}
+
+/// Stores in `repository` what the restore command of `request` has, as far as the request may need it. `continued`
+/// is where an earlier restore began, or paused. Also returns the first damaged segment, which matters only if the target lies
+/// after it.
+pub(crate) async fn fetch_wal(
+    repository: &Repository,
+    request: &Request,
+    command: &str,
+    data_dir: &Path,
+    continued: Option<Lsn>,
+    on_progress: impl Fn(u64),
+) -> Result<(Answers, Option<RestoreError>), RestoreError> {
+    let Asked { command, index, missing } = store_histories(repository, request, command, data_dir).await?;
+    let has_history = missing.is_none();
+
     let (mut parts, archive) = index.needed_wal(request).await?;
     let first = parts.first().map(|part| part.start);
     parts.extend(continued.zip(first).map(|(from, until)| from..until));
@@ -67,5 +111,5 @@ pub(crate) async fn fetch_wal(
     }
     // Otherwise a command that never works would look like an archive without WAL.
     missing.filter(|_| found == 0 && damage.is_none()).map_or(Ok(()), Err)?;
-    Ok(Undelivered { absent: command.into_absent(), damage })
+    Ok((Answers { absent: command.into_absent(), has_history }, damage))
 }

@@ -8,6 +8,7 @@ use understudy_rules::succession::{Kind, LOOKS_MAX, still_growing};
 use understudy_types::run_blocking;
 use understudy_types::text::with_causes;
 
+use super::collect::{Answers, fetch_later};
 use super::journal::{Journal, Stage, remove_journal, write_journal};
 use super::plan::{Plan, plan};
 use super::{Leftovers, Phase, Progress, Request, RestoreError, Then, recover, users};
@@ -20,6 +21,7 @@ pub(super) struct Replayed<'a> {
     pub data_dir: &'a Path,
     pub progress: &'a watch::Sender<Progress>,
     pub plan: Plan,
+    pub answers: Answers,
     pub journal: Journal,
     pub cluster: NewCluster,
     pub leftovers: Leftovers,
@@ -78,7 +80,7 @@ impl Replayed<'_> {
 
         for _ in 0..LOOKS_MAX {
             let end = self.cluster.end;
-            match renew(&mut self.plan, &mut self.journal, self.request, &self.cluster).await {
+            match self.look().await {
                 Ok(true) => {
                     write_journal(self.data_dir, &self.journal)?;
                     (self.cluster, self.leftovers) =
@@ -96,6 +98,13 @@ impl Replayed<'_> {
             }
         }
         Ok(Some(still_growing(self.cluster.end)))
+    }
+
+    /// Returns whether the archive has WAL after the data.
+    async fn look(&mut self) -> Result<bool, RestoreError> {
+        let end = self.cluster.end.lsn;
+        fetch_later(&self.plan.repository, self.request, self.data_dir, Some(end), &mut self.answers).await?;
+        renew(&mut self.plan, &mut self.journal, self.request, &self.cluster).await
     }
 
     /// `earlier` are the users of the paused restore that this one continues.

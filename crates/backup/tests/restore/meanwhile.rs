@@ -67,6 +67,29 @@ async fn wal_and_timelines_that_are_archived_meanwhile_are_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_command_is_asked_again_and_its_lost_archive_is_named() {
+    let mut cluster = production().await;
+    archive_more(&mut cluster).await;
+    let request = Request { restore_command: Some(cluster.move_wal().await), ..Request::everything(cluster.url()) };
+    let archive = cluster.moved_wal();
+    let aside = archive.with_extension("aside");
+    let last = archive.join("000000010000000000000002");
+    std::fs::rename(&last, &aside).unwrap();
+    let is_replaying = |phase| phase == Phase::Replaying;
+
+    let dir = tempfile::tempdir().unwrap();
+    let archive_last = async |_| std::fs::rename(&aside, &last).unwrap();
+    let new = restore_around(&request, dir.path(), is_replaying, archive_last).await.unwrap().cluster;
+    let expected = cluster.content(&cluster.timelines(), |_| true);
+    assert!(content_of(dir.path().to_owned(), new.system_id, new.history).await == expected);
+
+    let dir = tempfile::tempdir().unwrap();
+    let unmount = async |_| std::fs::rename(&archive, &aside).unwrap();
+    let warnings = restore_around(&request, dir.path(), is_replaying, unmount).await.unwrap().warnings.concat();
+    assert!(warnings.contains("the restore command failed for 00000001.history"), "{warnings}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_backup_that_reaches_further_than_the_archive_is_named() {
     let mut cluster = production().await;
     let dir = tempfile::tempdir().unwrap();
