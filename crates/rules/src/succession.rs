@@ -93,7 +93,7 @@ pub enum Kind {
     Unfinished,
     /// The demotion can still be taken back.
     Revocable,
-    /// What the last sign of life, a backup or a growing archive says about the loss.
+    /// What the last sign of life, a recorded end, a backup or a growing archive says about the loss.
     LastSeen,
     /// A majority of the old members has identified itself.
     MajorityAnswers,

@@ -41,7 +41,7 @@ const ANSWERED: &str = "answered";
 const FINAL: &str = "final";
 
 /// Why a primary stops its writes, archives the rest, and records its end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Ending {
     Demotion(u64),
     Claim(SystemId),
@@ -65,6 +65,8 @@ pub struct Fate {
     pub demotion: Option<u64>,
     /// The clusters whose claims the primary has answered.
     pub answered: BTreeSet<SystemId>,
+    /// The claims whose end is recorded, and the last such demotion.
+    pub ended: BTreeSet<Ending>,
     decided: Option<u64>,
     seen: BTreeSet<u64>,
 }
@@ -125,12 +127,15 @@ struct Stored<T> {
 impl Repository {
     pub async fn fate(&self) -> Result<Fate, RepositoryError> {
         let mut fate = Fate::default();
+        let mut last_ended = None;
         for object in self.store.list(&self.path("fate"), None).await? {
             let Some((subject, kind)) = object.name.split_once('.') else { continue };
             let number = subject.parse::<u64>().ok();
             match kind {
                 SEEN => fate.seen.extend(number),
-                DEMOTED | ENDED => fate.demotion = fate.demotion.max(number),
+                DEMOTED => fate.demotion = fate.demotion.max(number),
+                ENDED => last_ended = last_ended.max(number),
+                FINAL => fate.ended.extend(subject.parse().map(Ending::Claim)),
                 OUTCOME => fate.decided = fate.decided.max(number),
                 ANSWERED => fate.answered.extend(subject.parse::<SystemId>()),
                 _ => {
@@ -141,7 +146,8 @@ impl Repository {
                 }
             }
         }
-        fate.demotion = fate.demotion.max(fate.decided);
+        fate.demotion = fate.demotion.max(last_ended).max(fate.decided);
+        fate.ended.extend(last_ended.map(Ending::Demotion));
         Ok(fate)
     }
 

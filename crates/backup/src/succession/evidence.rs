@@ -85,6 +85,7 @@ pub async fn gather(inquiry: &Inquiry<'_>) -> Gathered {
             gathered.compare(order, seen, data);
         }
         if let Some(data) = data.filter(|_| !order.has_target && gathered.handover != Some(Handover::Ended)) {
+            gathered.findings.extend(further_end(notes, data).await.map(|why| (Kind::LastSeen, why)));
             gathered.findings.extend(further_backup(given, data).await.map(|why| (Kind::LastSeen, why)));
         }
     }
@@ -119,7 +120,11 @@ impl Gathered {
         let mut fate = self.or_unknown(given.impatiently(given.fate()).await)?;
         // A claim counts even if no content can be read, as without the key.
         let seen = match given.impatiently(given.last_seen(&fate)).await {
-            Err(RepositoryError::Damaged { .. }) => None,
+            Err(error @ RepositoryError::Damaged { .. }) => {
+                self.findings
+                    .push((Kind::LastSeen, format!("it is not known when the old cluster was last seen: {error}")));
+                None
+            }
             read => self.or_unknown(read).flatten(),
         };
         if let Some(seen) = &seen {
@@ -136,6 +141,7 @@ impl Gathered {
                 fate.successors.learn(successor);
             }
             fate.demotion = newer.demotion;
+            fate.ended = newer.ended;
             return Some(Notes { fate, seen, deciding: original });
         }
         Some(Notes { fate, seen, deciding: given.clone() })
@@ -241,6 +247,21 @@ async fn heir_of(repository: &Repository, rival: SystemId) -> (Kind, SystemId) {
     let last = repository.impatiently(repository.end_of_chain(rival)).await.map_or(rival, |(last, _)| last);
     let has_run = repository.impatiently(repository.of_other(last).check_archive()).await.is_ok();
     (if has_run { Kind::Replaced } else { Kind::Claimed }, last)
+}
+
+/// A recorded end was archived, so the repository has lost WAL if the data does not reach it.
+async fn further_end(Notes { fate, deciding, .. }: &Notes, data: &NewCluster) -> Option<String> {
+    let history = timeline_history(&data.history).ok()?;
+    let mut furthest = None;
+    for &ending in &fate.ended {
+        match deciding.impatiently(deciding.end_of(ending)).await {
+            Ok(ended) => furthest = furthest.max(ended.map(|ended| ended.end)),
+            Err(error) => return Some(format!("it is not known where the old cluster has ended: {error}")),
+        }
+    }
+
+    let end = furthest.filter(|end| matches!(judge(&history, data.end, *end), reading::Verdict::Wait(_)))?;
+    Some(format!("the old cluster has recorded its end at {end}, with WAL that the new one lacks"))
 }
 
 /// Backups may go on while no WAL is archived.

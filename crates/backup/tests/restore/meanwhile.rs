@@ -4,6 +4,7 @@ use std::path::Path;
 
 use tokio::sync::watch;
 use understudy_backup::follow::recovery::Recovery;
+use understudy_backup::repository::fate::{Ended, Ending};
 use understudy_backup::restore::{Phase, Progress, Request, RestoreError, Restored, Then, dry_run, restore};
 use understudy_rules::fate::Standing;
 use understudy_rules::succession::{Intent, Way};
@@ -100,6 +101,23 @@ async fn a_backup_that_reaches_further_than_the_archive_is_named() {
     };
     let restored = restore_around(&request, dir.path(), |phase| phase == Phase::Replaying, back_up).await.unwrap();
     assert!(restored.warnings.concat().contains(&cluster.backups[1].id), "{:?}", restored.warnings);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recorded_end_beyond_the_archive_is_named() {
+    let mut cluster = production().await;
+    for ending in [Ending::Demotion(3), Ending::Claim(SystemId::new(2))] {
+        commit(&mut cluster, 1).await;
+        let end = cluster.made.last().unwrap().position;
+        cluster.repository.note_end(ending, Ended { end, settings: cluster.settings.clone() }).await.unwrap();
+        let request = Request::everything(cluster.url());
+        let is_named =
+            async || dry_run(&request, None).await.unwrap().warnings.concat().contains(&format!("its end at {end}"));
+        assert!(is_named().await, "{ending:?}");
+
+        archive_more(&mut cluster).await;
+        assert!(!is_named().await, "{ending:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

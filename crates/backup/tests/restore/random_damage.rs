@@ -9,9 +9,10 @@ use proptest::prelude::*;
 use proptest::sample;
 use understudy_backup::reading::Index;
 use understudy_backup::reading::survey::survey;
+use understudy_backup::repository::fate::{Ended, Ending, Seen};
 use understudy_backup::restore::{Restored, Target};
-use understudy_types::Lsn;
 use understudy_types::text::with_causes;
+use understudy_types::{Lsn, SystemId};
 use understudy_wal::segment::parse_segment_file_name;
 
 use crate::cluster::{Cluster, SIZE};
@@ -37,9 +38,41 @@ struct Damage {
     offset: sample::Index,
 }
 
+/// The note that shows how far the cluster has written.
+#[derive(Debug, Clone, Copy)]
+enum Note {
+    /// Only a sign of life from before the first commit.
+    None,
+    Seen,
+    Ended(Ending),
+}
+
+impl Note {
+    fn any() -> impl Strategy<Value = Self> {
+        let endings = [Ending::Demotion(1), Ending::Claim(SystemId::new(2))].map(Self::Ended);
+        sample::select([[Self::None, Self::None, Self::Seen].as_slice(), &endings].concat())
+    }
+
+    /// Replaces all notes.
+    async fn store(self, cluster: &Cluster) {
+        let repository = &cluster.repository;
+        let end = cluster.made.last().unwrap().position;
+        fs::remove_dir_all(cluster.stored("fate")).ok();
+
+        let seen = |written| Seen { written, ..Seen::default() };
+        match self {
+            Self::None => repository.note_seen(&Default::default(), &seen(Lsn::INVALID)).await.unwrap(),
+            Self::Seen => repository.note_seen(&Default::default(), &seen(end.lsn)).await.unwrap(),
+            Self::Ended(ending) => {
+                repository.note_end(ending, Ended { end, settings: cluster.settings.clone() }).await.unwrap();
+            }
+        }
+    }
+}
+
 fn damages() -> impl Strategy<Value = Vec<Damage>> {
     use Harm::{BrokenLink, Cut, Directory, Empty, FlipBit, ReadError, Remove};
-    let dir = sample::select(vec!["wal", "wal", "wal", "objects", "backups"]);
+    let dir = sample::select(vec!["wal", "wal", "wal", "wal", "objects", "backups", "fate"]);
     let harm = sample::select(vec![Remove, Remove, Empty, Cut, FlipBit, BrokenLink, ReadError, Directory]);
     let parts = (dir, any::<sample::Index>(), harm, any::<sample::Index>());
     prop::collection::vec(parts.prop_map(|(dir, file, harm, offset)| Damage { dir, file, harm, offset }), 1..4)
@@ -123,9 +156,10 @@ async fn cluster(receives: bool) -> Cluster {
 }
 
 /// The position up to which the cluster is known to have written, because `file` exists.
-fn traced_by(cluster: &Cluster, file: &Path) -> Option<Lsn> {
+fn traced_by(cluster: &Cluster, note: Note, file: &Path) -> Option<Lsn> {
     let name = name_of(file);
-    if file.starts_with(cluster.stored("received")) {
+    let is_note = file.starts_with(cluster.stored("fate")) && !matches!(note, Note::None) && !file.is_dir();
+    if is_note || file.starts_with(cluster.stored("received")) {
         return cluster.made.last().map(|made| made.position.lsn);
     }
     let backup = cluster.backups.iter().find(|backup| name.starts_with(&backup.id));
@@ -136,17 +170,21 @@ fn traced_by(cluster: &Cluster, file: &Path) -> Option<Lsn> {
 
 /// Other warnings, for example about `archive_command`, do not count.
 fn tells_of_loss(restored: &Restored, damaged: &[Damaged]) -> bool {
-    let tells = |text: &String| text.contains("not in the archive") || damaged.iter().any(|it| it.is_named_in(text));
+    let is_of_loss = |text: &str| text.contains("not in the archive") || text.contains("that the new one lacks");
+    let tells = |text: &String| is_of_loss(text) || damaged.iter().any(|it| it.is_named_in(text));
     restored.warnings.iter().any(tells)
 }
 
-async fn damage_and_restore(cluster: &Cluster, damages: &[Damage]) -> Result<(), TestCaseError> {
+async fn damage_and_restore(cluster: &Cluster, note: Note, damages: &[Damage]) -> Result<(), TestCaseError> {
+    note.store(cluster).await;
     let mut left = files_below(&cluster.stored(""));
     let mut damaged: Vec<Damaged> = Vec::new();
     for damage in damages {
         let mut files = files_below(&cluster.stored(damage.dir));
         files.retain(|file| damaged.iter().all(|other| other.path != *file));
-        damaged.push(Damaged::new(damage.file.get(&files).clone(), damage));
+        if !files.is_empty() {
+            damaged.push(Damaged::new(damage.file.get(&files).clone(), damage));
+        }
     }
     left.retain(|file| file.symlink_metadata().is_ok());
     let what: Vec<_> = damaged.iter().map(|it| (name_of(&it.path), it.harm)).collect();
@@ -163,7 +201,7 @@ async fn damage_and_restore(cluster: &Cluster, damages: &[Damage]) -> Result<(),
         }
     }
 
-    let traced = left.iter().filter_map(|file| traced_by(cluster, file)).max();
+    let traced = left.iter().filter_map(|file| traced_by(cluster, note, file)).max();
     match check(cluster, Target::End).await.map_err(|error| with_causes(&error)) {
         Ok(restored) => {
             let has_all = Some(restored.cluster.end.lsn) >= traced;
@@ -184,7 +222,7 @@ fn what_the_index_promises_is_restored_and_no_loss_is_silent() {
     let clusters = [false, true].map(|receives| runtime.block_on(cluster(receives)));
     let config =
         ProptestConfig { cases: 16, max_shrink_iters: 10, failure_persistence: None, ..ProptestConfig::default() };
-    proptest!(config, |(receives in any::<bool>(), damages in damages())| {
-        runtime.block_on(damage_and_restore(&clusters[usize::from(receives)], &damages))?;
+    proptest!(config, |(receives in any::<bool>(), note in Note::any(), damages in damages())| {
+        runtime.block_on(damage_and_restore(&clusters[usize::from(receives)], note, &damages))?;
     });
 }
