@@ -3,10 +3,10 @@
 
 mod error;
 mod evidence;
+mod pause;
 
 use std::fmt;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use tokio::time::Instant;
 use understudy_rules::fate::{Standing, Successors};
@@ -16,12 +16,10 @@ use understudy_types::{SystemId, command_for};
 pub use self::error::SuccessionError;
 pub(crate) use self::evidence::rival_text;
 pub use self::evidence::{Findings, Gathered, Inquiry, gather};
+use self::pause::Pause;
 use crate::new_cluster::NewCluster;
 use crate::repository::Repository;
 use crate::repository::fate::{Outcome, announce, not_fenced};
-
-/// The pause between two steps.
-pub const STEP_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone)]
 pub struct Settled {
@@ -77,6 +75,9 @@ pub struct Succession {
     claim: Option<Claim>,
     /// When the claim was written, or else the first step was taken.
     since: Option<Instant>,
+    /// Everything that the next step knows of the WAL and the fate is read after this moment.
+    read_after: Instant,
+    pause: Pause,
     /// The next three are those of the last [`Gathered`] that could tell.
     original_url: String,
     handover: Handover,
@@ -92,9 +93,20 @@ impl Succession {
         key_file: Option<PathBuf>,
         announced_as: Option<SystemId>,
     ) -> Self {
-        let (original_url, handover, claim, since, demotion, revocable) = Default::default();
-        let announced_as = announced_as.filter(|_| order.intent != Some(Intent::Copy));
-        Self { order, given, key_file, announced_as, claim, since, original_url, handover, demotion, revocable }
+        Self {
+            order,
+            given,
+            key_file,
+            announced_as: announced_as.filter(|_| order.intent != Some(Intent::Copy)),
+            claim: None,
+            since: None,
+            read_after: Instant::now(),
+            pause: Pause::default(),
+            original_url: String::new(),
+            handover: Handover::default(),
+            demotion: None,
+            revocable: None,
+        }
     }
 
     /// `None` until the old cluster may be fenced.
@@ -158,8 +170,16 @@ impl Succession {
         warnings
     }
 
-    /// After `None`, the caller replays what has arrived, and repeats the step. After a success, it must create the cluster.
-    /// `remember` stores the id of the new cluster before the repository learns of it.
+    /// Waits a moment, and returns whether the next step is due.
+    pub async fn is_due(&mut self) -> bool {
+        let deadline = self.since.unwrap_or(self.read_after) + self.handover.patience();
+        let is_due = self.pause.is_over(deadline).await;
+        self.read_after = Instant::now();
+        is_due
+    }
+
+    /// After `None`, the caller waits until the next step [is due](Self::is_due), replays what has arrived, and takes that step.
+    /// After a success, it must create the cluster. `remember` stores the id of the new cluster before the repository learns of it.
     pub(crate) async fn step<E: From<SuccessionError>>(
         &mut self,
         cluster: NewCluster,
@@ -167,6 +187,7 @@ impl Succession {
         remember: impl FnOnce(SystemId) -> Result<(), E>,
     ) -> Result<Option<Settled>, E> {
         let since = *self.since.get_or_insert_with(Instant::now);
+        let waited = self.read_after.saturating_duration_since(since);
         let gathered = gather(&self.inquiry(Some(&cluster))).await;
         self.learn(&gathered)?;
         let new = gathered.system_id;
@@ -175,25 +196,32 @@ impl Succession {
         findings.extend(self.revocable.clone().map(|why| (Kind::Revocable, why)));
         findings.extend(gathered.findings);
 
-        let verdict = decide(self.order, Evidence { findings, handover: self.handover, waited: since.elapsed() });
+        let verdict = decide(self.order, Evidence { findings, handover: self.handover, waited });
         if matches!(verdict, Verdict::Ask | Verdict::GoOn { standing: Some(_), .. }) {
             remember(new)?;
             self.announced_as = Some(new);
         }
         match verdict {
             Verdict::Refuse(why) => Err(self.refusal(why).into()),
-            Verdict::Wait => Ok(None),
+            Verdict::Wait => {
+                self.pause.begin(gathered.awaited);
+                Ok(None)
+            }
             Verdict::Ask => {
                 // A failure is tried again, and reported in the end.
-                if self.given.impatiently(self.given.note_successor(new, Standing::Replaces)).await.is_ok() {
+                let is_written =
+                    self.given.impatiently(self.given.note_successor(new, Standing::Replaces)).await.is_ok();
+                if is_written {
                     self.note_claim(new);
                     self.handover = Handover::Asked;
                     self.since = Some(Instant::now());
                 }
+                self.pause.begin(gathered.awaited.filter(|_| is_written).map(|notes| notes.with_claim(new)));
                 Ok(None)
             }
             Verdict::GoOn { standing, is_complete, warnings } => {
                 if !self.compete(new).await {
+                    self.pause.begin(None);
                     return Ok(None);
                 }
                 Ok(Some(self.tell(standing, Settled { cluster, is_complete, warnings }).await))
@@ -263,3 +291,6 @@ impl Succession {
         settled
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -75,6 +75,17 @@ pub enum Handover {
     Ended,
 }
 
+impl Handover {
+    /// How long the old cluster gets for its next step, counted like [`Evidence::waited`].
+    pub const fn patience(self) -> Duration {
+        match self {
+            Self::Unasked | Self::Asked => ANSWER_MAX,
+            Self::Answered | Self::Demoted => END_MAX,
+            Self::Impossible | Self::Ended => Duration::ZERO,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A part of the archive cannot be used.
@@ -108,7 +119,8 @@ pub struct Evidence {
     /// Each with a text for people.
     pub findings: Vec<(Kind, String)>,
     pub handover: Handover,
-    /// Since the claim was written, or else since the first decision.
+    /// From the claim, or else from the first decision, until the reading of this evidence began. The time of the reading must not
+    /// count, because the old cluster may answer meanwhile.
     pub waited: Duration,
 }
 
@@ -168,11 +180,11 @@ pub fn decide(order: Order, evidence: Evidence) -> Verdict {
     let Evidence { mut findings, handover, waited } = evidence;
     let handover = if order.takes_over() { handover } else { Handover::Impossible };
     let has_ended = handover == Handover::Ended;
-    let may_answer = !order.accepts_loss && waited < ANSWER_MAX;
+    let has_time = waited < handover.patience();
+    let may_answer = !order.accepts_loss && has_time;
     let waits = match handover {
-        Handover::Asked => may_answer,
-        Handover::Answered => !order.accepts_loss && waited < END_MAX,
-        Handover::Demoted => waited < END_MAX,
+        Handover::Asked | Handover::Answered => may_answer,
+        Handover::Demoted => has_time,
         Handover::Impossible | Handover::Unasked | Handover::Ended => false,
     };
 

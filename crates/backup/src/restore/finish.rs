@@ -13,7 +13,7 @@ use super::journal::{Journal, Stage, remove_journal, write_journal};
 use super::plan::{Plan, plan};
 use super::{Leftovers, Phase, Progress, Request, RestoreError, Then, recover, users};
 use crate::new_cluster::{self, NewCluster};
-use crate::succession::{STEP_INTERVAL, Succession};
+use crate::succession::Succession;
 
 /// Data that has reached the end of its plan.
 pub(super) struct Replayed<'a> {
@@ -62,7 +62,7 @@ impl Replayed<'_> {
                 self.plan.warnings.extend(settled.warnings.into_iter().map(|(_, text)| text));
                 return Ok(settled.is_complete);
             }
-            tokio::time::sleep(STEP_INTERVAL).await;
+            while !succession.is_due().await {}
         }
     }
 

@@ -9,6 +9,7 @@ use understudy_rules::state::timeline_history;
 use understudy_rules::succession::{Handover, Intent, Kind, Order, Way};
 use understudy_types::{SystemId, command_for, quoted, unix_ms};
 
+use super::pause::KnownNotes;
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::fate::{Ending, Fate, Outcome, Seen};
 use crate::repository::{Encryption, Repository, RepositoryError};
@@ -48,6 +49,8 @@ pub struct Gathered {
     pub(super) demotion: Option<u64>,
     /// The settings at the recorded end of the old cluster.
     pub(super) last_settings: Option<Settings>,
+    /// The notes, if the next step of the old cluster in a handover changes them.
+    pub(super) awaited: Option<KnownNotes>,
 }
 
 /// What a repository says about the fate of the old cluster.
@@ -56,6 +59,8 @@ struct Notes {
     seen: Option<Seen>,
     /// Where demotions are decided.
     deciding: Repository,
+    /// What that repository alone says.
+    of_deciding: Fate,
 }
 
 /// What cannot be read is a finding, too.
@@ -141,10 +146,10 @@ impl Gathered {
                 fate.successors.learn(successor);
             }
             fate.demotion = newer.demotion;
-            fate.ended = newer.ended;
-            return Some(Notes { fate, seen, deciding: original });
+            fate.ended.clone_from(&newer.ended);
+            return Some(Notes { fate, seen, deciding: original, of_deciding: newer });
         }
-        Some(Notes { fate, seen, deciding: given.clone() })
+        Some(Notes { of_deciding: fate.clone(), fate, seen, deciding: given.clone() })
     }
 
     fn choose_id(&mut self, successors: &Successors, announced_as: Option<SystemId>, data: Option<&NewCluster>) {
@@ -164,7 +169,7 @@ impl Gathered {
     async fn read_handover(
         &mut self,
         inquiry: &Inquiry<'_>,
-        Notes { fate, deciding, .. }: &Notes,
+        Notes { fate, deciding, of_deciding, .. }: &Notes,
         successors: &mut Successors,
     ) -> Result<(), RepositoryError> {
         let takes_over = inquiry.order.takes_over() && !self.original_url.is_empty();
@@ -188,8 +193,12 @@ impl Gathered {
             None => (Handover::Unasked, None),
         };
         self.handover = Some(handover);
-        if let Some(ending) = ending
-            && let Some(ended) = deciding.end_of(ending).await?
+
+        let Some(ending) = ending.filter(|ending| fate.ended.contains(ending)) else {
+            self.awaited = Some(KnownNotes { repository: deciding.clone(), fate: of_deciding.clone() });
+            return Ok(());
+        };
+        if let Some(ended) = deciding.end_of(ending).await?
             && let Ok(history) = timeline_history(&data.history)
             && judge(&history, data.end, ended.end) == reading::Verdict::Covered
         {

@@ -23,7 +23,7 @@ use understudy_backup::follow::recovery::{Promotion, Recovery};
 use understudy_backup::follow::{CommandArchive, FollowError, Replayed};
 use understudy_backup::new_cluster::NewCluster;
 use understudy_backup::restore::{Progress, RestoreError};
-use understudy_backup::succession::{STEP_INTERVAL, Settled, Succession};
+use understudy_backup::succession::{Settled, Succession};
 use understudy_engine::Engine;
 use understudy_rules::succession::{Kind, LOOKS_MAX, still_growing};
 use understudy_types::text::with_causes;
@@ -69,6 +69,21 @@ struct Request {
 impl Request {
     fn new(promotion: Promotion) -> Self {
         Self { promotion, attempt: None, looks: 0 }
+    }
+
+    /// Waits until the next step is due. Returns false if the caller has given up.
+    async fn pause(&mut self, callers: &mut Callers) -> bool {
+        let attempt = self.attempt.as_mut().expect("a pause follows a step");
+        loop {
+            let is_due = attempt.is_due().await;
+            // After a claim, giving up would leave no cluster that accepts writes.
+            if attempt.claim().is_none() && callers.end_if_cancelled() {
+                return false;
+            }
+            if is_due {
+                return true;
+            }
+        }
     }
 }
 
@@ -265,9 +280,7 @@ impl RecoveryTask {
                 match outcome {
                     Ok(Some(settled)) => return settled,
                     Ok(None) => {
-                        tokio::time::sleep(STEP_INTERVAL).await;
-                        // After a claim, giving up would leave no cluster that accepts writes.
-                        if claim.is_some() || !callers.end_if_cancelled() {
+                        if request.pause(callers).await {
                             requested = Some(Request { looks: 0, ..request });
                         }
                     }

@@ -1,0 +1,131 @@
+//! A new cluster and the notes of an old one, under a clock that only pauses move.
+
+use std::time::Duration;
+
+use understudy_rules::settings::Settings;
+use understudy_rules::state::HistoryEntry;
+use understudy_types::{Incarnation, Lsn, NodeId, Position, SegmentSize, TimelineId, TimelineSwitch};
+
+use super::*;
+use crate::repository::fate::{Ended, Ending};
+
+const OLD: SystemId = SystemId::new(1);
+const NEW: SystemId = SystemId::new(2);
+const REPLACE: Order =
+    Order { way: Way::Promote, intent: Some(Intent::Replace), accepts_loss: false, has_target: false };
+
+struct Fixture {
+    _dir: tempfile::TempDir,
+    old: Repository,
+    data: NewCluster,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let old = Repository::open(&format!("file://{}", dir.path().display()), OLD, Default::default()).unwrap();
+        let start = SegmentSize::MIN.log_start();
+        let first = HistoryEntry {
+            switch: TimelineSwitch { timeline: TimelineId::FIRST, parent: TimelineId::NONE, switch_lsn: start },
+            safe_lsn: start,
+            node: NodeId::new(1),
+            incarnation: Incarnation::new(1),
+            reason: "new cluster".to_owned(),
+            time_ms: 0,
+            rewind: None,
+        };
+        let data = NewCluster {
+            system_id: NEW,
+            old_system_id: OLD,
+            segment_size: SegmentSize::MIN,
+            end: Position::new(TimelineId::FIRST, Lsn::new(2 << 20)),
+            last_time_us: 0,
+            history: vec![first],
+            settings: Settings { archive_url: old.url().to_owned(), ..Settings::default() },
+            old_archive_command: String::new(),
+            reason: String::new(),
+            former_members: Default::default(),
+            access: Default::default(),
+            predecessor: None,
+            rewind: None,
+        };
+        old.put_history(&data.history).await.unwrap();
+        Self { _dir: dir, old, data }
+    }
+
+    fn attempt(&self, order: Order) -> Succession {
+        Succession::new(order, self.old.clone(), None, None)
+    }
+
+    async fn step(&self, attempt: &mut Succession) -> Result<Option<Settled>, SuccessionError> {
+        attempt.step(self.data.clone(), Vec::new(), |_| Ok(())).await
+    }
+
+    async fn record_end(&self, ending: Ending, end: Position) {
+        self.old.note_begun(ending).await.unwrap();
+        self.old.note_end(ending, Ended { end, settings: self.data.settings.clone() }).await.unwrap();
+    }
+
+    /// Returns the outcome, and the number of steps.
+    async fn settle(&self, attempt: &mut Succession) -> (Result<Settled, SuccessionError>, usize) {
+        let mut steps = 0;
+        loop {
+            steps += 1;
+            if let Some(outcome) = self.step(attempt).await.transpose() {
+                return (outcome, steps);
+            }
+            while !attempt.is_due().await {}
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_reading_does_not_use_up_the_time_for_an_answer() {
+    let fixture = Fixture::new().await;
+    let mut attempt = fixture.attempt(REPLACE);
+    assert!(fixture.step(&mut attempt).await.unwrap().is_none());
+
+    attempt.is_due().await;
+    tokio::time::advance(Duration::from_secs(60)).await;
+    assert!(fixture.step(&mut attempt).await.unwrap().is_none(), "the fate may have been read before the answer");
+
+    fixture.record_end(Ending::Claim(NEW), fixture.data.end).await;
+    assert!(attempt.is_due().await);
+    assert!(fixture.step(&mut attempt).await.unwrap().unwrap().is_complete);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_cluster_costs_two_steps_and_one_list_for_each_interval() {
+    let fixture = Fixture::new().await;
+    let began = Instant::now();
+    let before = fixture.old.answers();
+    let (settled, steps) = fixture.settle(&mut fixture.attempt(REPLACE)).await;
+
+    assert!(!settled.unwrap().is_complete);
+    assert_eq!(began.elapsed().as_secs(), 12);
+    assert_eq!(steps, 2);
+    // In a directory, a list takes two requests.
+    let requests = fixture.old.answers() - before;
+    assert!(requests <= 2 * 24 + 20, "{requests} requests");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_ends_the_pause() {
+    let fixture = Fixture::new().await;
+    let mut attempt = fixture.attempt(REPLACE);
+    fixture.step(&mut attempt).await.unwrap();
+    assert!(!attempt.is_due().await);
+
+    fixture.old.note_begun(Ending::Claim(NEW)).await.unwrap();
+    assert!(attempt.is_due().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wal_that_follows_its_recorded_end_is_looked_for_ever_more_rarely() {
+    let fixture = Fixture::new().await;
+    fixture.record_end(Ending::Demotion(1), Position::new(TimelineId::FIRST, Lsn::new(3 << 20))).await;
+    let (settled, steps) = fixture.settle(&mut fixture.attempt(REPLACE)).await;
+
+    assert!(settled.unwrap_err().to_string().contains("its last commits have not arrived"));
+    assert_eq!(steps, 12);
+}
