@@ -96,11 +96,13 @@ pub enum Kind {
     Claimed,
     /// An operator has lifted the fence of an earlier attempt with this data.
     Dismissed,
-    /// The notes say that later commits may be elsewhere, or cannot be read.
+    /// The notes say that later commits may be elsewhere.
     Outdated,
+    /// The notes cannot be read, so they may say any of the above.
+    Unreadable,
     /// Only timestamps suggest that another cluster has taken over.
     Guess,
-    /// The old cluster has stopped its writes, but its last commits have not arrived.
+    /// The old cluster has stopped its writes or was told to, but its last commits are not known to have arrived.
     Unfinished,
     /// The demotion can still be taken back.
     Revocable,
@@ -156,13 +158,13 @@ impl Order {
             Kind::MajorityListens => self.intent != Some(Intent::Copy),
             Kind::Unreplayed | Kind::Unfinished => true,
             // The setting may have been left in place since the last disaster.
-            Kind::Replaced if self.way == Way::RestoreFrom => self.intent == Some(Intent::Replace),
+            Kind::Replaced | Kind::Unreadable if self.way == Way::RestoreFrom => self.intent == Some(Intent::Replace),
             // A server repeats its restore automatically, whereas a repeated command is a new order.
             Kind::Dismissed => self.way == Way::RestoreFrom && self.intent == Some(Intent::Replace),
             // The survivor would be fenced at its next start.
             Kind::Replaced | Kind::Claimed if self.way == Way::Recover => self.intent != Some(Intent::Copy),
             // A restore can be repeated after its warning, but a promotion uses its standby up.
-            Kind::Replaced | Kind::Claimed | Kind::Outdated | Kind::Guess => {
+            Kind::Replaced | Kind::Claimed | Kind::Outdated | Kind::Unreadable | Kind::Guess => {
                 self.way == Way::Promote && self.takes_over()
             }
             Kind::Revocable | Kind::LastSeen | Kind::Notice => false,

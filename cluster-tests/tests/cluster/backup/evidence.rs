@@ -40,7 +40,7 @@ const CASES: [(Evidence, &str, &str); 8] = [
     (Evidence::Drill, "may accept writes, too: 0000000000000abc", "wwww"),
     (Evidence::MovedArchive, "has moved its archive", "wwxw"),
     (Evidence::UnarchivedWal, "that the new one lacks", "wwww"),
-    (Evidence::DamagedNote, "not known what has become of the old cluster", "wwxw"),
+    (Evidence::DamagedNote, "not known what has become of the old cluster", "wxxw"),
 ];
 
 impl Evidence {

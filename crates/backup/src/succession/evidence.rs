@@ -75,6 +75,10 @@ pub async fn gather(inquiry: &Inquiry<'_>) -> Gathered {
         successors.learn(successor);
     }
     gathered.choose_id(&successors, announced_as, data);
+    if let Some(id) = announced_as.filter(|_| notes.is_none() && order.intent == Some(Intent::Replace)) {
+        let why = format!("it is not known whether the claim of cluster {id} was answered, or lifted by an operator");
+        gathered.findings.push((Kind::Unfinished, why));
+    }
 
     if let Some(notes) = &notes
         && let Err(error) = notes.deciding.impatiently(gathered.read_handover(inquiry, notes, &mut successors)).await
@@ -285,7 +289,7 @@ async fn further_backup(repository: &Repository, data: &NewCluster) -> Option<St
 }
 
 fn unknown(error: &RepositoryError) -> (Kind, String) {
-    (Kind::Outdated, format!("it is not known what has become of the old cluster: {error}"))
+    (Kind::Unreadable, format!("it is not known what has become of the old cluster: {error}"))
 }
 
 pub(crate) fn rival_text(way: Way, rival: SystemId) -> String {

@@ -15,7 +15,7 @@ const REPLACE: Order =
     Order { way: Way::Promote, intent: Some(Intent::Replace), accepts_loss: false, has_target: false };
 
 struct Fixture {
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
     old: Repository,
     data: NewCluster,
 }
@@ -50,7 +50,7 @@ impl Fixture {
             rewind: None,
         };
         old.put_history(&data.history).await.unwrap();
-        Self { _dir: dir, old, data }
+        Self { dir, old, data }
     }
 
     fn attempt(&self, order: Order) -> Succession {
@@ -128,4 +128,18 @@ async fn wal_that_follows_its_recorded_end_is_looked_for_ever_more_rarely() {
 
     assert!(settled.unwrap_err().to_string().contains("its last commits have not arrived"));
     assert_eq!(steps, 12);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreadable_notes_stop_a_server_and_any_attempt_that_has_made_a_claim() {
+    let fixture = Fixture::new().await;
+    std::os::unix::fs::symlink("nowhere", fixture.dir.path().join(format!("{OLD}/fate"))).unwrap();
+
+    for (way, announced_as, goes_on) in
+        [(Way::RestoreFrom, None, false), (Way::Restore, Some(NEW), false), (Way::Restore, None, true)]
+    {
+        let mut attempt = Succession::new(Order { way, ..REPLACE }, fixture.old.clone(), None, announced_as);
+        assert_eq!(attempt.check().await.is_ok(), goes_on, "{way:?} as {announced_as:?}");
+        assert_eq!(fixture.step(&mut attempt).await.is_ok(), goes_on, "{way:?} as {announced_as:?}");
+    }
 }
