@@ -4,6 +4,7 @@
 mod error;
 mod evidence;
 mod pause;
+mod rivals;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -14,12 +15,13 @@ use understudy_rules::succession::{Evidence, Handover, Intent, Kind, Order, Verd
 use understudy_types::{SystemId, command_for};
 
 pub use self::error::SuccessionError;
-pub(crate) use self::evidence::rival_text;
 pub use self::evidence::{Findings, Gathered, Inquiry, gather};
 use self::pause::Pause;
+pub(crate) use self::rivals::describe_rival;
 use crate::new_cluster::NewCluster;
 use crate::repository::Repository;
 use crate::repository::fate::{Outcome, announce, not_fenced};
+use crate::repository::successor::Successor;
 
 #[derive(Debug, Clone)]
 pub struct Settled {
@@ -72,6 +74,8 @@ pub struct Succession {
     key_file: Option<PathBuf>,
     /// See [`Inquiry::announced_as`].
     announced_as: Option<SystemId>,
+    /// See [`Inquiry::suspects`].
+    suspects: Vec<Successor>,
     claim: Option<Claim>,
     /// When the claim was written, or else the first step was taken.
     since: Option<Instant>,
@@ -98,6 +102,7 @@ impl Succession {
             given,
             key_file,
             announced_as: announced_as.filter(|_| order.intent != Some(Intent::Copy)),
+            suspects: Vec::new(),
             claim: None,
             since: None,
             read_after: Instant::now(),
@@ -107,6 +112,10 @@ impl Succession {
             demotion: None,
             revocable: None,
         }
+    }
+
+    pub(crate) fn suspecting(self, suspects: &[Successor]) -> Self {
+        Self { suspects: suspects.to_vec(), ..self }
     }
 
     /// `None` until the old cluster may be fenced.
@@ -127,6 +136,8 @@ impl Succession {
             given: Some(&self.given),
             key_file: self.key_file.as_deref(),
             known: Successors::default(),
+            suspects: &self.suspects,
+            history: data.map(|data| data.history.as_slice()),
             data,
             announced_as: self.announced_as,
         }

@@ -161,8 +161,10 @@ impl Order {
             Kind::Replaced | Kind::Unreadable if self.way == Way::RestoreFrom => self.intent == Some(Intent::Replace),
             // A server repeats its restore automatically, whereas a repeated command is a new order.
             Kind::Dismissed => self.way == Way::RestoreFrom && self.intent == Some(Intent::Replace),
-            // The survivor would be fenced at its next start.
-            Kind::Replaced | Kind::Claimed if self.way == Way::Recover => self.intent != Some(Intent::Copy),
+            // A recovery uses its survivor up, and would make a second primary.
+            Kind::Replaced | Kind::Claimed | Kind::Guess if self.way == Way::Recover => {
+                self.intent != Some(Intent::Copy)
+            }
             // A restore can be repeated after its warning, but a promotion uses its standby up.
             Kind::Replaced | Kind::Claimed | Kind::Outdated | Kind::Unreadable | Kind::Guess => {
                 self.way == Way::Promote && self.takes_over()

@@ -15,6 +15,7 @@ use super::recovery::{elsewhere, understudy};
 
 const OTHER: SystemId = SystemId::new(0xabc);
 const REPLACED: &str = "cluster 0000000000000abc has replaced this one";
+const CLAIMED: &str = "cluster 0000000000000abc has fenced this one";
 /// Each case runs two servers, which mostly wait for an answer to their claim.
 const CONCURRENT_CASES: usize = 4;
 
@@ -33,10 +34,10 @@ enum Evidence {
 /// What is said, and one letter each for `restore`, `restore_from`, `promote` and `recover` with the intent to replace: `x`
 /// refuses with these words, `w` warns with them, and `-` goes on without them.
 const CASES: [(Evidence, &str, &str); 8] = [
-    (Evidence::Claim, REPLACED, "wwxx"),
+    (Evidence::Claim, CLAIMED, "wwxx"),
     (Evidence::ReplacementThatRan, REPLACED, "wxxx"),
     (Evidence::DismissedClaim, "0000000000000abc", "----"),
-    (Evidence::PromotionAfterDemotion, REPLACED, "wwxx"),
+    (Evidence::PromotionAfterDemotion, CLAIMED, "wwxx"),
     (Evidence::Drill, "may accept writes, too: 0000000000000abc", "wwww"),
     (Evidence::MovedArchive, "has moved its archive", "wwxw"),
     (Evidence::UnarchivedWal, "that the new one lacks", "wwww"),

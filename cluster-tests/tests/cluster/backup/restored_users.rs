@@ -77,7 +77,7 @@ async fn copies_of_a_cluster_have_its_newest_users() -> Result<()> {
     run(&a, "root", &["user", "remove", "bob"]).await?;
     eventually("the standby to refuse bob", async || ensure_refused(&s, "bob").await).await?;
     regain(standby.data_dir("s"), "local").await?;
-    run(&s, "local", &["promote"]).await?;
+    run(&s, "local", &["promote", "--copy"]).await?;
     read(&s, "ann").await?;
     ensure_refused(&s, "bob").await?;
     ensure_refused(&s, "").await?;

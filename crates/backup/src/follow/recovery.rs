@@ -156,17 +156,20 @@ impl Recovery {
         &self.journal.data
     }
 
+    /// The id under which a promotion that has not ended may have fenced the old cluster.
+    pub fn announced_as(&self) -> Option<SystemId> {
+        self.journal.promoted_as
+    }
+
     /// The users that are in force, without a key for tokens.
     pub fn access(&self) -> Access {
         self.journal.access()
     }
 
-    /// Makes the next updates do what they otherwise do once a minute: read the manifests, search ahead with the command,
-    /// and search for a successor.
+    /// Makes the next updates do what they otherwise do once a minute: read the manifests, and search ahead with the command.
     pub fn forget_checks(&mut self) {
         self.manifests_read_at = None;
         self.command.iter_mut().for_each(CommandArchive::search_in_next_round);
-        self.successors.search_in_next_round();
     }
 
     /// Whether the updates and the replay may find something. `has_failed` tells of their last round.
@@ -192,7 +195,7 @@ impl Recovery {
             // The replay reports a repository that is away, and a standby may have rights only to its own cluster.
             tracing::debug!(%error, "cannot look for newer clusters in the repository");
         }
-        self.successors.found()
+        self.successors.found().last().copied()
     }
 
     /// Takes newer users from the repository, and locks the data if a backup had users that the repository lacks. After an error the
@@ -395,7 +398,7 @@ impl Recovery {
 
         let order = Order { way: Way::Promote, intent, accepts_loss, has_target: self.is_paused() };
         let first = Succession::new(order, repository, self.key_file.clone(), self.journal.promoted_as);
-        let succession = attempt.get_or_insert(first);
+        let succession = attempt.get_or_insert(first.suspecting(self.successors.found()));
         let stepping = async {
             apply_all(engine).await?;
             succession.step(describe(&wanted, engine)?, findings, |id| self.journal.remember(id, &self.data_dir)).await

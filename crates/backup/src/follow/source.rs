@@ -4,43 +4,56 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use understudy_rules::succession::Way;
-use understudy_types::{Lsn, millis};
+use understudy_types::{Lsn, SystemId, command_for, millis};
 
 use crate::repository::fate::{Fate, SEEN_INTERVAL, Seen};
 use crate::repository::{Repository, RepositoryError};
 use crate::restore::time_text;
-use crate::succession::rival_text;
+use crate::succession::describe_rival;
 
 /// A cluster without a sign of life for this long counts as gone.
 const SILENCE_MAX: Duration = SEEN_INTERVAL.saturating_mul(5);
 /// How long after `archive_timeout` a standby may still lack a commit.
 const DELAY_MAX: Duration = Duration::from_secs(120);
+const NOTHING_MORE: &str = "this standby can get nothing more";
 
 #[derive(Debug, Clone, Default)]
 pub struct Source {
     pub fate: Fate,
     /// `None` before cluster version 10.
     pub seen: Option<Seen>,
+    /// Who has fenced the cluster, and what to do.
+    fenced: Option<String>,
 }
 
 impl Source {
-    pub async fn read(repository: &Repository) -> Result<Self, RepositoryError> {
+    /// `own` is the id under which the standby itself may have made a claim.
+    pub async fn read(repository: &Repository, own: Option<SystemId>) -> Result<Self, RepositoryError> {
         let reading = async {
             let fate = repository.fate().await?;
             let seen = match repository.last_seen(&fate).await {
                 Err(RepositoryError::Damaged { .. }) => None,
                 read => read?,
             };
-            Ok(Self { fate, seen })
+            Ok((fate, seen))
         };
-        repository.impatiently(reading).await
+        let (fate, seen) = repository.impatiently(reading).await?;
+
+        let rival = fate.successors.all().find(|it| it.standing.fences() && Some(it.system_id) != own);
+        let fenced = match rival {
+            Some(rival) => Some(format!("{NOTHING_MORE}: {}", describe_rival(Way::Promote, rival, Some(repository)).await.1)),
+            None => fate.successors.replacement().map(|_| {
+                let promote = command_for(repository.system_id(), "promote --replace");
+                format!("the promotion of this standby has fenced the followed cluster, but has not ended; repeat: {promote}")
+            }),
+        };
+        Ok(Self { fate, seen, fenced })
     }
 
-    /// Where the commits are that the repository at `url` will never get.
-    fn later_commits(&self, url: &str) -> Option<String> {
-        let replaced =
-            self.fate.successors.replacement().map(|successor| rival_text(Way::Promote, successor.system_id));
-        replaced.or_else(|| self.seen.as_ref()?.departure_from(url))
+    /// Why the repository at `url` will never get later commits.
+    fn end(&self, url: &str) -> Option<String> {
+        let departure = || self.seen.as_ref()?.departure_from(url).map(|why| format!("{NOTHING_MORE}: {why}"));
+        self.fenced.clone().or_else(departure)
     }
 }
 
@@ -54,8 +67,8 @@ pub struct SourceWatch {
 impl SourceWatch {
     /// The standby follows the repository at `url`, and has its WAL up to `end`. `now_ms` is Unix time.
     pub fn problem(&mut self, source: &Source, url: &str, end: Lsn, now_ms: i64) -> Option<String> {
-        if let Some(elsewhere) = source.later_commits(url) {
-            return Some(format!("this standby can get nothing more: {elsewhere}"));
+        if let Some(why) = source.end(url) {
+            return Some(why);
         }
 
         let seen = source.seen.as_ref()?;
@@ -116,7 +129,7 @@ mod tests {
     #[test]
     fn a_move_concerns_only_the_old_place() {
         let moved = source(Seen { archive_url: "s3://second".to_owned(), has_moved: true, ..seen(1) });
-        assert!(moved.later_commits(URL).unwrap().contains("s3://second"));
-        assert_eq!(moved.later_commits("s3://second"), None);
+        assert!(moved.end(URL).unwrap().contains("s3://second"));
+        assert_eq!(moved.end("s3://second"), None);
     }
 }

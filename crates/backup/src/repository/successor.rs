@@ -1,4 +1,4 @@
-//! Finds the cluster that may have replaced the one that a standby follows (INV-IDENTITY).
+//! Finds the cluster that may have replaced the one whose data a standby or a new cluster takes (INV-IDENTITY).
 //!
 //! A restore, `recover` and a promotion make a new cluster, which archives beside the old one. The old archive just ends, as that
 //! of an idle cluster does. A drill makes such a cluster, too, but then the old archive goes on. So the times at which the two
@@ -24,6 +24,15 @@ pub struct Successor {
     pub system_id: SystemId,
     /// The followed cluster has stored nothing since this one last did.
     pub has_taken_over: bool,
+    /// Unix time, by the clock of its first primary.
+    pub created_ms: i64,
+}
+
+impl Successor {
+    /// Whether the followed cluster, which was alive at `seen_ms`, went on beside this one, as it does beside a staging copy.
+    pub(crate) fn has_run_beside(&self, seen_ms: i64) -> bool {
+        seen_ms.saturating_sub(self.created_ms) >= OUTLIVED_US / 1_000
+    }
 }
 
 impl fmt::Display for Successor {
@@ -44,23 +53,21 @@ pub(crate) struct SuccessorSearch {
     /// When `clusters` last changed.
     changed_at: Option<Instant>,
     due_at: Option<Instant>,
-    found: Option<Successor>,
+    found: Vec<Successor>,
 }
 
 impl SuccessorSearch {
-    pub fn found(&self) -> Option<Successor> {
-        self.found
-    }
-
-    pub fn search_in_next_round(&mut self) {
-        self.due_at = None;
+    /// The last one has stored something last.
+    pub fn found(&self) -> &[Successor] {
+        &self.found
     }
 
     /// `history` is that of the cluster in `followed`.
     pub async fn update(&mut self, followed: &Repository, history: &[HistoryEntry]) -> Result<(), RepositoryError> {
         let clusters = Repository::clusters(followed.url()).await?;
         if clusters != self.clusters {
-            *self = Self { clusters, changed_at: Some(Instant::now()), due_at: None, found: self.found };
+            let found = std::mem::take(&mut self.found);
+            *self = Self { clusters, changed_at: Some(Instant::now()), due_at: None, found };
         }
         if self.due_at.is_some_and(|at| Instant::now() < at) {
             return Ok(());
@@ -76,12 +83,13 @@ impl SuccessorSearch {
     }
 }
 
-async fn search(
+/// The successors among `clusters`, in the order in which they last stored something.
+pub(crate) async fn search(
     followed: &Repository,
     history: &[HistoryEntry],
     clusters: &[SystemId],
-) -> Result<Option<Successor>, RepositoryError> {
-    let mut latest = None;
+) -> Result<Vec<Successor>, RepositoryError> {
+    let mut relatives = Vec::new();
     for &system_id in clusters {
         if system_id == followed.system_id || descends_from(history, system_id) {
             continue;
@@ -89,13 +97,21 @@ async fn search(
         let other = followed.of_other(system_id);
         let theirs = other.any_history().await;
         if descends_from(&theirs, followed.system_id) || is_younger_relative(&theirs, history) {
-            latest = latest.max(Some((last_stored_us(&other).await?, system_id)));
+            relatives.push((last_stored_us(&other).await?, system_id, created_ms(&theirs).unwrap_or_default()));
         }
     }
 
-    let Some((stored_us, system_id)) = latest else { return Ok(None) };
-    let outlived_us = last_stored_us(followed).await?.saturating_sub(stored_us);
-    Ok((outlived_us < OUTLIVED_US).then_some(Successor { system_id, has_taken_over: outlived_us <= 0 }))
+    if relatives.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    relatives.sort_unstable();
+    let own_us = last_stored_us(followed).await?;
+    let successors = relatives.into_iter().filter_map(|(stored_us, system_id, created_ms)| {
+        let outlived_us = own_us.saturating_sub(stored_us);
+        (outlived_us < OUTLIVED_US).then_some(Successor { system_id, has_taken_over: outlived_us <= 0, created_ms })
+    });
+    Ok(successors.collect())
 }
 
 impl Repository {
@@ -123,10 +139,12 @@ fn descends_from(history: &[HistoryEntry], ancestor: SystemId) -> bool {
 
 /// For example, a second restore of the same cluster, because the first one had the wrong target.
 fn is_younger_relative(theirs: &[HistoryEntry], ours: &[HistoryEntry]) -> bool {
-    let created_ms = |history: &[HistoryEntry]| {
-        history.iter().rfind(|entry| entry.parent_cluster().is_some()).map(|entry| entry.time_ms)
-    };
     theirs.first() == ours.first() && created_ms(theirs) > created_ms(ours)
+}
+
+/// `None` for a cluster that began without data.
+fn created_ms(history: &[HistoryEntry]) -> Option<i64> {
+    history.iter().rfind(|entry| entry.parent_cluster().is_some()).map(|entry| entry.time_ms)
 }
 
 /// When the cluster last stored WAL, a timeline history or a backup, as Unix time.
@@ -194,15 +212,12 @@ mod tests {
             let (followed, history) = store(dir.path(), &[1, 3], 100).await;
             let mut search = SuccessorSearch::default();
             search.update(&followed, &history).await.unwrap();
-            assert_eq!(search.found(), None);
+            assert_eq!(search.found(), []);
 
             let system_id = store(dir.path(), line, minute).await.0.system_id;
             search.update(&followed, &history).await.unwrap();
-            assert_eq!(
-                search.found(),
-                has_taken_over.map(|has_taken_over| Successor { system_id, has_taken_over }),
-                "{what}"
-            );
+            let found = Vec::from_iter(search.found().iter().map(|it| (it.system_id, it.has_taken_over)));
+            assert_eq!(found, Vec::from_iter(has_taken_over.map(|it| (system_id, it))), "{what}");
         }
     }
 }

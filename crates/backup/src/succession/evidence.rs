@@ -5,13 +5,15 @@ use std::path::Path;
 use understudy_rules::fate::{Standing, Successors};
 use understudy_rules::reads::reading::{self, judge};
 use understudy_rules::settings::{SETTINGS, Settings};
-use understudy_rules::state::timeline_history;
+use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_rules::succession::{Handover, Intent, Kind, Order, Way};
 use understudy_types::{SystemId, command_for, quoted, unix_ms};
 
 use super::pause::KnownNotes;
+use super::rivals::{self, Noted};
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::fate::{Ending, Fate, Outcome, Seen};
+use crate::repository::successor::Successor;
 use crate::repository::{Encryption, Repository, RepositoryError};
 use crate::restore::time_text;
 
@@ -28,6 +30,10 @@ pub struct Inquiry<'a> {
     pub key_file: Option<&'a Path>,
     /// The successors that a member knows without a repository.
     pub known: Successors,
+    /// The newer clusters that a standby has found before. They count if the search fails now.
+    pub suspects: &'a [Successor],
+    /// The timelines of the old cluster, which tell its relatives from strangers; `None` until they are known.
+    pub history: Option<&'a [HistoryEntry]>,
     /// The cluster that would be made; `None` until its data is there.
     pub data: Option<&'a NewCluster>,
     /// The id under which the old cluster may have been told of the new one already.
@@ -85,7 +91,15 @@ pub async fn gather(inquiry: &Inquiry<'_>) -> Gathered {
     {
         gathered.findings.push(unknown(&error));
     }
-    gathered.note_rivals(order, &successors, notes.as_ref().map(|notes| &notes.deciding)).await;
+
+    // Otherwise later commits are not wanted, or are known not to exist.
+    let is_open_ended = !order.has_target && gathered.handover != Some(Handover::Ended);
+    let noted = Noted {
+        successors: successors.all().filter(|successor| successor.system_id != gathered.system_id).collect(),
+        repository: notes.as_ref().map(|notes| &notes.deciding),
+        seen_ms: notes.as_ref().and_then(|notes| notes.seen.as_ref()).map(|seen| seen.time_ms),
+    };
+    gathered.findings.extend(rivals::find(inquiry, &noted, is_open_ended).await);
 
     if let (Some(notes), Some(given)) = (&notes, inquiry.given) {
         let departure = notes.seen.as_ref().and_then(|seen| seen.departure_from(given.url()));
@@ -93,7 +107,7 @@ pub async fn gather(inquiry: &Inquiry<'_>) -> Gathered {
         if let Some((seen, data)) = notes.seen.as_ref().zip(data) {
             gathered.compare(order, seen, data);
         }
-        if let Some(data) = data.filter(|_| !order.has_target && gathered.handover != Some(Handover::Ended)) {
+        if let Some(data) = data.filter(|_| is_open_ended) {
             gathered.findings.extend(further_end(notes, data).await.map(|why| (Kind::LastSeen, why)));
             gathered.findings.extend(further_backup(given, data).await.map(|why| (Kind::LastSeen, why)));
         }
@@ -212,25 +226,6 @@ impl Gathered {
         Ok(())
     }
 
-    async fn note_rivals(&mut self, order: Order, successors: &Successors, repository: Option<&Repository>) {
-        let own = self.system_id;
-        let (fencing, reported): (Vec<_>, Vec<_>) =
-            successors.undismissed().filter(|it| it.system_id != own).partition(|it| it.standing.fences());
-
-        for rival in fencing {
-            let (kind, last) = match repository {
-                Some(repository) => heir_of(repository, rival.system_id).await,
-                None => (Kind::Claimed, rival.system_id),
-            };
-            self.findings.push((kind, rival_text(order.way, last)));
-        }
-        if !reported.is_empty() && order.intent != Some(Intent::Copy) {
-            let ids = Vec::from_iter(reported.iter().map(|it| it.system_id.to_string())).join(", ");
-            let why = format!("other clusters were made from the old one, and may accept writes, too: {ids}");
-            self.findings.push((Kind::Notice, why));
-        }
-    }
-
     /// Notes what the last sign of life of the old cluster proves the new one to lack.
     fn compare(&mut self, order: Order, seen: &Seen, data: &NewCluster) {
         let last_seen = format!("the old cluster was last seen at {}", time_text(seen.time_ms.saturating_mul(1_000)));
@@ -253,13 +248,6 @@ impl Gathered {
             self.findings.push((Kind::Notice, why));
         }
     }
-}
-
-/// The last cluster in the chain of replacements that begins with `rival`, and whether it is known to have run.
-async fn heir_of(repository: &Repository, rival: SystemId) -> (Kind, SystemId) {
-    let last = repository.impatiently(repository.end_of_chain(rival)).await.map_or(rival, |(last, _)| last);
-    let has_run = repository.impatiently(repository.of_other(last).check_archive()).await.is_ok();
-    (if has_run { Kind::Replaced } else { Kind::Claimed }, last)
 }
 
 /// A recorded end was archived, so the repository has lost WAL if the data does not reach it.
@@ -290,15 +278,6 @@ async fn further_backup(repository: &Repository, data: &NewCluster) -> Option<St
 
 fn unknown(error: &RepositoryError) -> (Kind, String) {
     (Kind::Unreadable, format!("it is not known what has become of the old cluster: {error}"))
-}
-
-pub(crate) fn rival_text(way: Way, rival: SystemId) -> String {
-    let advice = match way {
-        Way::Restore | Way::Promote => format!("to get its commits, use a new --data-dir and --system-id {rival}"),
-        Way::RestoreFrom => format!("to get its commits, set system_id to {rival}"),
-        Way::Recover => "use that cluster, or make sure that it is stopped permanently".to_owned(),
-    };
-    format!("cluster {rival} has replaced this one; {advice}")
 }
 
 fn cancelled(time_ms: i64) -> Option<(Kind, String)> {

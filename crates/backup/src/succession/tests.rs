@@ -7,7 +7,8 @@ use understudy_rules::state::HistoryEntry;
 use understudy_types::{Incarnation, Lsn, NodeId, Position, SegmentSize, TimelineId, TimelineSwitch};
 
 use super::*;
-use crate::repository::fate::{Ended, Ending};
+use crate::follow::source::{Source, SourceWatch};
+use crate::repository::fate::{Ended, Ending, Seen};
 
 const OLD: SystemId = SystemId::new(1);
 const NEW: SystemId = SystemId::new(2);
@@ -51,6 +52,22 @@ impl Fixture {
         };
         old.put_history(&data.history).await.unwrap();
         Self { dir, old, data }
+    }
+
+    /// Stores the history of a cluster that was made from the old one, without a note.
+    async fn store_child(&self, child: SystemId, created_ms: i64) {
+        let switch =
+            TimelineSwitch { timeline: TimelineId::new(2), parent: TimelineId::FIRST, switch_lsn: self.data.end.lsn };
+        let reason = format!("restored from file:///a, cluster {OLD}, up to 0/100");
+        let first = self.data.history[0].clone();
+        let history = [first.clone(), HistoryEntry { switch, reason, time_ms: created_ms, ..first }];
+        self.old.of_other(child).put_history(&history).await.unwrap();
+    }
+
+    /// The refusal, or the warnings.
+    async fn verdict(&self, order: Order) -> Result<String, String> {
+        let gathered = gather(&self.attempt(order).inquiry(Some(&self.data))).await;
+        judge(order, gathered.findings).map(|(_, warnings)| warnings.concat()).map_err(|why| why.to_string())
     }
 
     fn attempt(&self, order: Order) -> Succession {
@@ -142,4 +159,46 @@ async fn unreadable_notes_stop_a_server_and_any_attempt_that_has_made_a_claim() 
         assert_eq!(attempt.check().await.is_ok(), goes_on, "{way:?} as {announced_as:?}");
         assert_eq!(fixture.step(&mut attempt).await.is_ok(), goes_on, "{way:?} as {announced_as:?}");
     }
+}
+
+#[tokio::test]
+async fn a_newer_cluster_stops_a_recovery_unless_the_old_one_has_run_beside_it_or_dismissed_it() {
+    let [staging, heir] = [3, 4].map(SystemId::new);
+    let recover = Order { way: Way::Recover, ..REPLACE };
+    let fixture = Fixture::new().await;
+    let seen = Seen { time_ms: 3_600_000, archive_url: fixture.old.url().to_owned(), ..Seen::default() };
+    fixture.old.note_seen(&Default::default(), &seen).await.unwrap();
+
+    fixture.store_child(staging, 1).await;
+    assert!(fixture.verdict(recover).await.unwrap().contains(&format!("may accept writes, too: {staging}")));
+    assert!(fixture.verdict(REPLACE).await.is_err());
+
+    fixture.store_child(heir, seen.time_ms).await;
+    let named = format!("the newer cluster {heir}");
+    assert!(fixture.verdict(recover).await.unwrap_err().contains(&named));
+    for order in [Order { accepts_loss: true, ..recover }, Order { way: Way::Restore, ..REPLACE }] {
+        assert!(fixture.verdict(order).await.unwrap().contains(&named), "{order:?}");
+    }
+
+    fixture.old.note_successor(heir, Standing::Dismissed).await.unwrap();
+    assert!(!fixture.verdict(recover).await.unwrap().contains(&heir.to_string()));
+}
+
+#[tokio::test]
+async fn a_claim_is_called_a_replacement_only_if_its_cluster_has_run() {
+    let claimant = SystemId::new(3);
+    let fixture = Fixture::new().await;
+    fixture.old.note_successor(claimant, Standing::Replaces).await.unwrap();
+    let status = async |own| {
+        let source = Source::read(&fixture.old, own).await.unwrap();
+        SourceWatch::default().problem(&source, fixture.old.url(), Lsn::INVALID, 0).unwrap()
+    };
+
+    assert!(status(Some(claimant)).await.contains("repeat: understudy promote --replace"));
+    assert!(status(None).await.contains("is not known to have run"));
+    assert!(fixture.verdict(REPLACE).await.unwrap_err().contains("is not known to have run"));
+
+    fixture.store_child(claimant, 1).await;
+    assert!(status(None).await.contains("has replaced this one"));
+    assert!(fixture.verdict(REPLACE).await.unwrap_err().contains("has replaced this one"));
 }

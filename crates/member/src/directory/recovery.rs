@@ -199,7 +199,8 @@ impl RecoveryTask {
     async fn follow(&mut self, recovery: &mut Recovery, engine: &Engine) -> Settled {
         let node = Arc::clone(&self.node);
         let followed = recovery.repository().ok().filter(|_| !recovery.is_paused());
-        let promoting = self.replay_until_promoted(recovery, engine);
+        let (announce, announced_as) = watch::channel(recovery.announced_as());
+        let promoting = self.replay_until_promoted(recovery, engine, &announce);
         let publishing = async {
             loop {
                 node.publish_report(engine);
@@ -211,12 +212,18 @@ impl RecoveryTask {
         tokio::select! {
             promoted = promoting => promoted,
             never = clean_up(cleanup_command, engine, &node.problems) => match never {},
-            never = node.publish_source(followed, engine) => match never {},
+            never = node.publish_source(followed, engine, announced_as) => match never {},
             () = publishing => unreachable!("it never ends"),
         }
     }
 
-    async fn replay_until_promoted(&mut self, recovery: &mut Recovery, engine: &Engine) -> Settled {
+    /// `announce` gets each change of [`Recovery::announced_as`].
+    async fn replay_until_promoted(
+        &mut self,
+        recovery: &mut Recovery,
+        engine: &Engine,
+        announce: &watch::Sender<Option<SystemId>>,
+    ) -> Settled {
         let mut inbox = Inbox::new(&self.node.config.data_dir);
         let mut requested: Option<Request> = None;
         let node = &self.node;
@@ -258,10 +265,8 @@ impl RecoveryTask {
                     requested = callers.next(Duration::ZERO).await.map(Request::new);
                 }
                 findings.push((Kind::Unreplayed, format!("this server is still replaying the archive, at {end}")));
-            } else {
-                let successor = recovery.successor().await;
-                node.show_successor(successor);
-                findings.extend(successor.filter(|it| it.has_taken_over).map(|it| (Kind::Guess, it.to_string())));
+            } else if requested.is_none() {
+                node.show_successor(recovery.successor().await);
             }
 
             // More may have been archived during the replay.
@@ -275,6 +280,7 @@ impl RecoveryTask {
 
             if let Some(mut request) = requested.take() {
                 let outcome = recovery.take_over(engine, request.promotion, &mut request.attempt, findings).await;
+                announce.send_replace(recovery.announced_as());
                 let claim = request.attempt.as_ref().and_then(Succession::claim);
                 node.show_claim(claim.filter(|_| outcome.is_ok()));
                 match outcome {

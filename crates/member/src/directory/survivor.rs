@@ -180,7 +180,16 @@ impl Survivor {
         // The replay reports a repository that cannot be opened.
         let key_file = self.key_file.as_deref();
         let repository = Repository::of_state(&self.state, key_file).ok();
-        let inquiry = Inquiry { order, given: repository.as_ref(), key_file, known, data, announced_as: None };
+        let inquiry = Inquiry {
+            order,
+            given: repository.as_ref(),
+            key_file,
+            known,
+            suspects: &[],
+            history: Some(&self.state.history),
+            data,
+            announced_as: None,
+        };
         findings.extend(gather(&inquiry).await.findings);
         judge(order, findings)
     }

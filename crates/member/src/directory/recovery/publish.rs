@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use tokio::sync::watch::Receiver;
 use understudy_backup::follow::recovery::Recovery;
 use understudy_backup::follow::source::{Source, SourceWatch};
 use understudy_backup::repository::Repository;
@@ -16,7 +17,7 @@ use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{HealthReport, NodeReport, WalReport};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, Member};
-use understudy_types::{ClusterVersion, WatchExt, millis, unix_ms};
+use understudy_types::{ClusterVersion, SystemId, WatchExt, millis, unix_ms};
 
 use super::CHECK_INTERVAL;
 use crate::directory::users::new_token_key;
@@ -65,13 +66,18 @@ impl NodeHandles {
     }
 
     /// Shows what becomes of the followed cluster, also during a long replay. The replay reports a repository that is away.
-    pub(super) async fn publish_source(&self, followed: Option<Repository>, engine: &Engine) -> Infallible {
+    pub(super) async fn publish_source(
+        &self,
+        followed: Option<Repository>,
+        engine: &Engine,
+        announced_as: Receiver<Option<SystemId>>,
+    ) -> Infallible {
         let Some(followed) = followed else { return std::future::pending().await };
         let mut watch = SourceWatch::default();
         let mut poll = Poll::default();
         loop {
             if poll.is_due(&followed, &[], SEEN_INTERVAL / 2).await
-                && let Ok(source) = Source::read(&followed).await
+                && let Ok(source) = Source::read(&followed, announced_as.get()).await
             {
                 let problem = watch.problem(&source, followed.url(), engine.wal().end().lsn, unix_ms());
                 self.problems.update(Task::Source, problem);
