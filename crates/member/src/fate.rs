@@ -43,20 +43,29 @@ pub struct KnownFate {
     pub(crate) own_fence: watch::Sender<Option<Fence>>,
 }
 
+/// The content of the file `successors`. The inner error says how the file is damaged. Blocks on IO.
+pub(crate) fn read_successors(
+    files: &dyn Files,
+    data_dir: &Path,
+    system_id: SystemId,
+) -> io::Result<Result<Successors, String>> {
+    Ok(match small_file::read::<Stored>(files, &data_dir.join(SUCCESSORS))? {
+        Found::Intact(stored) if stored.system_id == system_id => Ok(stored.successors),
+        Found::Intact(_) | Found::Missing => Ok(Successors::default()),
+        Found::Faulty(why) => Err(why),
+    })
+}
+
 impl KnownFate {
     /// Blocks on IO.
     pub(crate) fn open(files: &dyn Files, data_dir: &Path, system_id: SystemId) -> io::Result<Self> {
-        let successors = match small_file::read::<Stored>(files, &data_dir.join(SUCCESSORS))? {
-            Found::Intact(stored) if stored.system_id == system_id => stored.successors,
-            Found::Intact(_) | Found::Missing => Successors::default(),
-            Found::Faulty(why) => {
-                tracing::warn!(
-                    why,
-                    "the file {SUCCESSORS} is damaged, so only the members and the repository can tell of a fence"
-                );
-                Successors::default()
-            }
-        };
+        let successors = read_successors(files, data_dir, system_id)?.unwrap_or_else(|why| {
+            tracing::warn!(
+                why,
+                "the file {SUCCESSORS} is damaged, so only the members and the repository can tell of a fence"
+            );
+            Successors::default()
+        });
         Ok(Self {
             stored: Mutex::new(successors.clone()),
             successors: watch::Sender::new(successors),

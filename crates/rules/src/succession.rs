@@ -92,7 +92,7 @@ pub enum Kind {
     Unreplayed,
     /// Another cluster has replaced the old one, and has run.
     Replaced,
-    /// Another cluster has fenced the old one, but is not known to have run.
+    /// Another cluster has fenced the old one or may have, but is not known to have run.
     Claimed,
     /// An operator has lifted the fence of an earlier attempt with this data.
     Dismissed,

@@ -25,7 +25,7 @@ use understudy_backup::succession::{Inquiry, SuccessionError, gather, judge};
 use understudy_engine::{Engine, EngineConfig, RejoinError, SystemClock};
 use understudy_net::tls::ServerTls;
 use understudy_rules::failover::tolerance::is_last_writer;
-use understudy_rules::fate::Standing;
+use understudy_rules::fate::{Standing, Successors};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::rewind::{Cause, Rewind};
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
@@ -45,7 +45,6 @@ use crate::directory::opening::last_failure;
 use crate::directory::promises::PromiseFile;
 use crate::directory::start::DataDir;
 use crate::error::NodeError;
-use crate::fate::KnownFate;
 use crate::mesh::admission::Revert;
 
 const WITNESS: &str = "a witness holds no data: recover another node";
@@ -163,8 +162,10 @@ impl Survivor {
         data: Option<&NewCluster>,
     ) -> Result<(Option<Standing>, Vec<String>), SuccessionError> {
         let mut findings = Vec::new();
-        let mut known =
-            KnownFate::open(&RealFiles, self.dir.path(), self.state.system_id).unwrap_or_default().successors();
+        let mut known = state::successors(self.dir.path(), self.state.system_id).unwrap_or_else(|why| {
+            findings.push((Kind::Claimed, why));
+            Successors::default()
+        });
         if order.intent != Some(Intent::Copy) {
             let listeners = Listeners::find(&self.state, &self.certificates).await;
             findings.extend(listeners.majority());

@@ -4,11 +4,15 @@ use std::path::Path;
 
 use understudy_backup::salvage::intact::open_log;
 use understudy_raft::{ControlError, check_log, read_state};
+use understudy_rules::fate::Successors;
 use understudy_rules::state::{ClusterState, HistoryEntry};
+use understudy_types::data_dir::SUCCESSORS;
 use understudy_types::{Incarnation, NodeId, SystemId, TimelineSwitch};
+use understudy_wal::RealFiles;
 
 use crate::directory::identity::Identity;
 use crate::error::NodeError;
+use crate::fate::read_successors;
 use crate::mesh::admission::{Revert, read_marks};
 
 /// `without_users` must be given exactly if the Raft log is lost, so that no access control is dropped by accident.
@@ -72,4 +76,33 @@ pub(super) fn history_in_wal(data_dir: &Path) -> Result<Vec<HistoryEntry>, NodeE
     };
     let log = open_log(data_dir).map_err(NodeError::CannotRecover)?;
     Ok(log.history().switches().iter().map(entry).collect())
+}
+
+/// The error says why the file may hide a fence. Unlike a server, a survivor has no members who would tell it again.
+pub(super) fn successors(data_dir: &Path, system_id: SystemId) -> Result<Successors, String> {
+    let read = read_successors(&RealFiles, data_dir, system_id).unwrap_or_else(|error| Err(error.to_string()));
+    let path = data_dir.join(SUCCESSORS);
+    read.map_err(|why| {
+        format!("another cluster may have replaced this one, because {} cannot be read: {why}", path.display())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_file_proves_that_no_successor_is_known() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(SUCCESSORS);
+        let read = || successors(dir.path(), SystemId::new(1));
+        assert_eq!(read(), Ok(Successors::default()));
+
+        std::fs::write(&file, "{").unwrap();
+        assert!(read().unwrap_err().contains("malformed"));
+
+        std::fs::remove_file(&file).unwrap();
+        std::fs::create_dir(&file).unwrap();
+        assert!(read().unwrap_err().contains("cannot be read"));
+    }
 }
