@@ -6,13 +6,13 @@ use understudy_api::{convert, v1};
 use understudy_backup::follow::recovery::Promotion;
 use understudy_backup::repository::lineage::Parent;
 use understudy_backup::repository::{Encryption, Repository};
-use understudy_backup::succession::{Settled, SuccessionError};
+use understudy_backup::succession::SuccessionError;
+use understudy_member::directory::recovery::PromotionReport;
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::fate::Standing;
 use understudy_rules::state::rewind::Cause;
-use understudy_rules::succession::{Intent, Kind};
-use understudy_types::text::without_credentials;
-use understudy_types::{RevisionBump, WatchExt};
+use understudy_rules::succession::Intent;
+use understudy_types::{RevisionBump, WatchExt, run_blocking};
 
 use crate::Admin;
 
@@ -23,6 +23,20 @@ async fn before<T>(deadline: Option<Instant>, work: impl Future<Output = T>) -> 
     match deadline {
         Some(deadline) => timeout_at(deadline, work).await.ok(),
         None => Some(work.await),
+    }
+}
+
+fn response(report: PromotionReport) -> v1::PromoteResponse {
+    v1::PromoteResponse {
+        system_id: report.system_id.to_string(),
+        old_system_id: report.old_system_id.to_string(),
+        position: Some(report.end.into()),
+        last_commit_time: Some(convert::timestamp_from_micros(report.last_time_us)),
+        problem: report.problem,
+        old_archive_command: report.old_archive_command,
+        bump_revision: report.bump.map_or(0, RevisionBump::get),
+        complete: report.is_complete,
+        warnings: report.warnings,
     }
 }
 
@@ -73,20 +87,7 @@ impl Admin {
             return Err(RpcError::new(Reason::NotReady, message));
         };
 
-        let Settled { cluster, is_complete, mut warnings } = outcome?;
-        let problems = warnings.extract_if(.., |(kind, _)| matches!(kind, Kind::Unreplayed | Kind::Guess));
-        let problem = problems.map(|(_, text)| text).collect::<Vec<_>>().join("; ");
-        Ok(v1::PromoteResponse {
-            system_id: cluster.system_id.to_string(),
-            old_system_id: cluster.old_system_id.to_string(),
-            position: Some(cluster.end.into()),
-            last_commit_time: Some(convert::timestamp_from_micros(cluster.last_time_us)),
-            problem,
-            old_archive_command: without_credentials(&cluster.old_archive_command),
-            bump_revision: cluster.bump().map_or(0, RevisionBump::get),
-            complete: is_complete,
-            warnings: warnings.into_iter().map(|(_, text)| text).collect(),
-        })
+        Ok(response(PromotionReport::of(outcome?)))
     }
 
     async fn promote_member(&self, intent: Option<Intent>) -> Result<v1::PromoteResponse, RpcError> {
@@ -98,15 +99,20 @@ impl Admin {
         {
             return outcome.map_err(|why| RpcError::refused("the claim", &why));
         }
-        self.finished_promotion(intent).ok_or_else(|| {
+        let known = self.finished_promotion(intent).ok_or_else(|| {
             RpcError::invalid_argument(
                 "this server is a member of a cluster, which elects its primary automatically; promote is for servers that \
                  follow an archive or show a paused restore",
             )
-        })
+        })?;
+
+        let data_dir = self.node.config.data_dir.clone();
+        let cluster = self.node.view.with(|view| view.cluster.system_id);
+        Ok(run_blocking(move || PromotionReport::find(&data_dir, cluster)).await.map_or(known, response))
     }
 
-    /// The answer to a repeated call. `None` unless this node has made the cluster with that intent, and is still its first primary.
+    /// What the cluster state says to a repeated call. `None` unless this node has made the cluster with that intent, and is
+    /// still its first primary.
     fn finished_promotion(&self, intent: Option<Intent>) -> Option<v1::PromoteResponse> {
         let view = self.node.view.get();
         let cluster = &view.cluster;

@@ -95,6 +95,8 @@ pub const RESTORED: &str = "restored";
 pub const RESTORED_NEW: &str = "restored.new";
 /// The WAL with that id, until it replaces [`WAL`].
 pub const WAL_NEW: &str = "wal.new";
+/// What the promotion of this directory has reported, for a caller who asks again.
+pub const PROMOTED: &str = "promoted";
 /// The restore of a running node with `restore_from`. The node still counts as empty.
 pub const STAGED_NEW: &str = "staged.new";
 /// The same, once the node must create the cluster with it.

@@ -47,7 +47,11 @@ pub async fn run(client: &Client, output: Output, timeout: Duration, args: Promo
     warnings.extend(tasks.map(|task| task.problem.clone()).filter(|task| !problem.contains(task)));
     match output {
         Output::Table if before.system_id == *system_id => {
-            print(&format!("cluster {system_id} exists already\n{}", losses(false, &warnings)))?;
+            warnings.extend((!problem.is_empty()).then(|| problem.clone()));
+            print(&format!(
+                "cluster {system_id} exists already\n{}",
+                losses(promoted.complete && problem.is_empty(), &warnings)
+            ))?;
             return Ok(Exit::Done);
         }
         Output::Table => print(&text(&promoted, &before, &warnings))?,

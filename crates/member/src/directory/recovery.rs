@@ -14,6 +14,7 @@
 mod cleanup;
 mod promoter;
 mod publish;
+mod report;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +33,7 @@ use understudy_types::{SystemId, WatchExt, WatchReceiverExt, run_blocking};
 use self::cleanup::clean_up;
 use self::promoter::Callers;
 pub use self::promoter::Promoter;
+pub use self::report::PromotionReport;
 use crate::agent::close;
 use crate::directory::disk::format_mib;
 use crate::directory::identity::DataDirError;
@@ -130,6 +132,12 @@ impl RecoveryTask {
         }
         close(engine, store_in_use).await?;
         let Some(promoted) = promotion else { return Ok(Ended::Stopped) };
+
+        let report = PromotionReport::of(promoted.clone());
+        let data_dir = self.node.config.data_dir.clone();
+        if let Err(error) = run_blocking(move || report.store(&data_dir)).await {
+            tracing::warn!(%error, "cannot keep the result of the promotion for a repeated call");
+        }
         recovery.promote(&promoted.cluster).await.map_err(failed)?;
         let NewCluster { system_id, old_system_id, end, .. } = &promoted.cluster;
         tracing::info!(%system_id, %old_system_id, %end, complete = promoted.is_complete, "the data belongs to a new cluster");
