@@ -1,6 +1,7 @@
 //! All four ways to a new cluster know the same about the old one (INV-REPLACED).
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -8,7 +9,7 @@ use cluster_tests::cluster::WAIT_MAX;
 use futures::{StreamExt, TryStreamExt, stream};
 use understudy_backup::repository::fate::{Outcome, Seen};
 use understudy_backup::repository::{Encryption, Repository};
-use understudy_types::{Lsn, SystemId};
+use understudy_types::{Lsn, SystemId, unix_ms};
 
 use super::fences::{one_node, shell, with_backup};
 use super::recovery::{elsewhere, understudy};
@@ -16,6 +17,7 @@ use super::recovery::{elsewhere, understudy};
 const OTHER: SystemId = SystemId::new(0xabc);
 const REPLACED: &str = "cluster 0000000000000abc has replaced this one";
 const CLAIMED: &str = "cluster 0000000000000abc has fenced this one";
+const UNKNOWN: &str = "not known what has become of the old cluster";
 /// Each case runs two servers, which mostly wait for an answer to their claim.
 const CONCURRENT_CASES: usize = 4;
 
@@ -29,11 +31,16 @@ enum Evidence {
     MovedArchive,
     UnarchivedWal,
     DamagedNote,
+    UnreadableFate,
+    CancelledDemotion,
+    NewerCluster,
+    HoleInWal,
+    UnreadableReceived,
 }
 
 /// What is said, and one letter each for `restore`, `restore_from`, `promote` and `recover` with the intent to replace: `x`
 /// refuses with these words, `w` warns with them, and `-` goes on without them.
-const CASES: [(Evidence, &str, &str); 8] = [
+const CASES: [(Evidence, &str, &str); 13] = [
     (Evidence::Claim, CLAIMED, "wwxx"),
     (Evidence::ReplacementThatRan, REPLACED, "wxxx"),
     (Evidence::DismissedClaim, "0000000000000abc", "----"),
@@ -41,7 +48,12 @@ const CASES: [(Evidence, &str, &str); 8] = [
     (Evidence::Drill, "may accept writes, too: 0000000000000abc", "wwww"),
     (Evidence::MovedArchive, "has moved its archive", "wwxw"),
     (Evidence::UnarchivedWal, "that the new one lacks", "wwww"),
-    (Evidence::DamagedNote, "not known what has become of the old cluster", "wxxw"),
+    (Evidence::DamagedNote, UNKNOWN, "wxxw"),
+    (Evidence::UnreadableFate, UNKNOWN, "wxxw"),
+    (Evidence::CancelledDemotion, "the demotion was taken back", "wwx-"),
+    (Evidence::NewerCluster, "the newer cluster 0000000000000abc", "wwxx"),
+    (Evidence::HoleInWal, "is missing", "xxxw"),
+    (Evidence::UnreadableReceived, "received/ cannot be read", "xxxw"),
 ];
 
 impl Evidence {
@@ -71,6 +83,30 @@ impl Evidence {
                 repository.note_seen(&repository.fate().await?, &seen).await?;
             }
             Self::DamagedNote => fs::write(notes.join("1.outcome"), "rotten")?,
+            Self::UnreadableFate => {
+                fs::remove_dir_all(&notes)?;
+                symlink("nowhere", &notes)?;
+            }
+            Self::CancelledDemotion => {
+                repository.decide(1, Outcome::Cancelled { time_ms: unix_ms() }).await?;
+            }
+            Self::NewerCluster => {
+                let mut history = repository.history(None).await?;
+                let mut entry = history.last().context("a timeline")?.clone();
+                entry.switch.parent = entry.switch.timeline;
+                entry.switch.timeline = entry.switch.timeline.next();
+                entry.reason = format!("restored from {url}, cluster {old}, up to 0/100");
+                entry.time_ms = unix_ms();
+                history.push(entry);
+                repository.of_other(OTHER).put_history(&history).await?;
+            }
+            Self::HoleInWal => {
+                let timeline = repository.history(None).await?.last().context("a timeline")?.switch.timeline;
+                repository
+                    .put_segment(timeline, &format!("{:08X}00000000000000F0", timeline.get()), "later".into())
+                    .await?;
+            }
+            Self::UnreadableReceived => symlink("nowhere", dir.join(format!("{old}/received")))?,
         }
         Ok(())
     }

@@ -455,7 +455,8 @@ async fn a_promotion_answers_in_time_tells_of_its_claim_and_can_be_repeated() ->
 
     at(&standby, &["put", "new", "value", "--timeout", "60s"]).await?;
     let again = standby.client("s", WAIT_MAX).promote(request).await?;
-    ensure!((&again.system_id, again.position) == (&new.system_id, new.position), "{again:?} after {new:?}");
+    ensure!(again == new, "{again:?} after {new:?}");
+    ensure!(new.warnings.concat().contains("fences cluster"), "{new:?}");
     ensure!(promote(&standby, &["--copy"]).await.is_err());
 
     cluster.start_node("n1")?;
