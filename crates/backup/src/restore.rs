@@ -234,7 +234,7 @@ async fn run(
     let mut journal =
         interrupted.map_or_else(|| begin(data_dir, &request, &plan, access, Stage::Restoring, &regained), Ok)?;
     if !is_fetched(data_dir) {
-        fetch_any(&mut plan, &mut journal, &request, data_dir, progress).await?;
+        fetch_any(&mut plan, &mut journal, &request, data_dir, progress).await.map_err(|error| plan.explain(error))?;
         // A failover during the download may have taken back WAL of the plan. The last look reports an error.
         let fetched = journal.data.clone();
         if !request.order(then).has_target
@@ -244,7 +244,8 @@ async fn run(
             write_journal(data_dir, &journal)?;
         }
     }
-    let (cluster, leftovers) = recover(&plan, &journal, data_dir, progress).await?;
+    let (cluster, leftovers) =
+        recover(&plan, &journal, data_dir, progress).await.map_err(|error| plan.explain(error))?;
 
     // Only now, so that a backup which cannot be restored stops nobody.
     let mut data = Replayed { request: &request, data_dir, progress, plan, answers, journal, cluster, leftovers };
@@ -270,7 +271,7 @@ pub async fn dry_run(request: &Request, data_dir: Option<&Path>) -> Result<Resto
     let access = users::newest_for(&plan.repository, &plan.backups).await?;
     let of_users = users::warnings(&plan.repository, &plan.backups, &access).await?;
     if !data_dir.is_some_and(is_fetched) {
-        find_whole(&mut plan, &start.request).await?;
+        find_whole(&mut plan, &start.request).await.map_err(|error| plan.explain(error))?;
     }
     plan.warnings.extend(of_users);
     let Plan { archive, backup, limit, .. } = &plan;

@@ -71,6 +71,8 @@ pub enum RestoreError {
          ones are whole: restore one of them into an empty directory, with --to-backup"
     )]
     DamagedBackup { id: String, damage: RepositoryError },
+    #[error("{skipped}; an earlier backup cannot take its place: {why}")]
+    NoSubstitute { skipped: String, why: String },
     #[error(
         "cannot restore {target}: it is not in the WAL that was archived since the oldest backup, {oldest}; {SWITCH_ADVICE}{}",
         restore_points(.known)

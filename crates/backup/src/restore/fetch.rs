@@ -97,9 +97,17 @@ impl Skipped {
     ) -> Result<(), RestoreError> {
         let (id, at) = (damaged.backup.id.clone(), damaged.backup.at);
         self.ids.push(id.clone());
-        let mut other = match plan(&damaged.repository, request, None, &self.ids).await {
-            Ok(other) if other.archive.locate(other.backup.at.lsn).await?.reaches(at.lsn) => other,
+        let skipped = damaged.skipped.clone().unwrap_or_else(|| format!("backup {id} cannot be used: {damage}"));
+
+        let planning = async {
+            let other = plan(&damaged.repository, request, None, &self.ids).await?;
+            let reaches = other.archive.locate(other.backup.at.lsn).await?.reaches(at.lsn);
+            Ok::<_, RestoreError>(reaches.then_some(other))
+        };
+        let mut other = match planning.await {
+            Ok(Some(other)) => other,
             Err(RestoreError::Repository(error)) if error.is_unread() || matches!(error, RepositoryError::Key(_)) => {
+                damaged.skipped = Some(skipped);
                 return Err(error.into());
             }
             // The next attempt may succeed.
@@ -109,7 +117,7 @@ impl Skipped {
         self.warnings
             .push(format!("backup {id} cannot be used, so an earlier one and its WAL take its place: {damage}"));
         other.warnings.extend(self.warnings.iter().cloned());
-        *damaged = other;
+        *damaged = Plan { skipped: Some(skipped), ..other };
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! Decides what a restore needs, without writing anything: the timelines, the backup, and the archived WAL after it.
 
 use understudy_rules::state::HistoryEntry;
+use understudy_types::text::with_causes;
 use understudy_types::{Lsn, TimelineHistory};
 
 use super::error::{Reachable, RestoreError};
@@ -22,6 +23,8 @@ pub(crate) struct Plan {
     pub limit: Limit,
     /// All that are readable and were not skipped.
     pub backups: Vec<BackupManifest>,
+    /// Why the backup of the first plan cannot be used, if that was found out during its download.
+    pub skipped: Option<String>,
     /// Why the result may be less than the user expects.
     pub warnings: Vec<String>,
 }
@@ -54,7 +57,15 @@ impl Plan {
         let repository = Repository::clone(&index.repository);
         let archive = Archive { needed_until: limit.lsn, ..index.wal().along(&history)? };
         let backups = index.backups.clone();
-        Ok(Self { repository, backup: backup.clone(), archive, history, limit, backups, warnings })
+        Ok(Self { repository, backup: backup.clone(), archive, history, limit, backups, skipped: None, warnings })
+    }
+
+    /// Adds the skipped backup to `error`, because the restore may succeed once either of the two faults is repaired.
+    pub fn explain(&self, error: RestoreError) -> RestoreError {
+        match self.skipped.clone() {
+            Some(skipped) => RestoreError::NoSubstitute { skipped, why: with_causes(&error) },
+            None => error,
+        }
     }
 }
 

@@ -1,7 +1,9 @@
 //! One damaged item in a repository does not hide the others, and is never passed over in silence.
 
-use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use tokio::sync::watch;
 use understudy_backup::reading::Index;
@@ -69,6 +71,20 @@ async fn an_earlier_backup_takes_the_place_of_a_damaged_one() {
     fs::remove_file(object).unwrap();
     let foreseen = dry_run(&Request::everything(cluster.url()), None).await.unwrap();
     assert_eq!(foreseen.backup, restored.backup);
+
+    // If the WAL between the two is bad as well, both faults are named.
+    let first = cluster.stored("wal/00000001/000000010000000000000001.zst");
+    let whole = fs::read(&first).unwrap();
+    let harms: [fn(&Path) -> io::Result<()>; 2] = [|path| fs::write(path, "rot"), |path| symlink("nowhere", path)];
+    for harm in harms {
+        fs::remove_file(&first).unwrap();
+        harm(&first).unwrap();
+        let error = check(&cluster, Target::End).await.unwrap_err().to_string();
+        assert!(error.contains(&name), "{error}");
+        assert!(error.contains("000000010000000000000001"), "{error}");
+    }
+    fs::remove_file(&first).unwrap();
+    fs::write(first, whole).unwrap();
 
     // Not if the WAL between the two is missing.
     let wal = cluster.stored("wal/00000001");
