@@ -43,7 +43,7 @@ use understudy_types::text::with_causes;
 use understudy_types::{Lsn, Position, SegmentSize, SystemId, run_blocking};
 use understudy_wal::files::RealFiles;
 
-use self::collect::{Undelivered, fetch_wal};
+use self::collect::{Answers, fetch_later, fetch_wal};
 pub use self::error::{Late, Reachable, RestoreError};
 use self::fetch::{fetch_any, find_whole};
 use self::finish::{Replayed, renew};
@@ -52,12 +52,13 @@ use self::journal::{Journal, Stage, begin, find_begun, is_fetched, write_journal
 pub use self::outcome::{Leftovers, Restored, WalEnd};
 use self::plan::{Plan, plan, resume};
 pub use self::reader::RestoredKeys;
-pub use self::replay::catch_up;
 use self::replay::replay;
+pub use self::replay::{catch_up, catch_up_with_received};
 pub use self::request::{FollowedTimeline, Request, Then};
 pub use self::target::{Target, time_text};
 use crate::lock::lock;
 use crate::new_cluster::{self, NewCluster};
+use crate::ownership;
 use crate::reading::command::Absent;
 use crate::repository::Repository;
 use crate::succession::{Claim, Succession, SuccessionError};
@@ -146,17 +147,17 @@ impl Start {
         &self,
         data_dir: &Path,
         progress: &watch::Sender<Progress>,
-    ) -> Result<(Plan, Absent), RestoreError> {
-        let Some(command) = &self.request.restore_command else { return Ok((self.plan().await?, Absent::new())) };
+    ) -> Result<(Plan, Answers), RestoreError> {
+        let Some(command) = &self.request.restore_command else { return Ok((self.plan().await?, Answers::default())) };
         let on_progress = |done| {
             progress.send_replace(Progress { phase: Phase::Collecting, done, total: 0 });
         };
         let continued = self.interrupted.as_ref().map(|journal| &journal.data).or(self.paused.as_ref());
         let from = continued.map(|data| data.end.lsn);
-        let Undelivered { absent, damage } =
+        let (answers, damage) =
             fetch_wal(&self.repository, &self.request, command, data_dir, from, on_progress).await?;
         match (self.plan().await, damage) {
-            (Ok(plan), _) => Ok((plan, absent)),
+            (Ok(plan), _) => Ok((plan, answers)),
             (
                 Err(RestoreError::TooLate { .. } | RestoreError::Hole { .. } | RestoreError::NotFound { .. }),
                 Some(damage),
@@ -178,6 +179,7 @@ pub async fn restore(
     progress: &watch::Sender<Progress>,
 ) -> Result<Restored, RestoreError> {
     let begun = find_begun(data_dir, request)?;
+    let of_owner = ownership::start_as_owner(data_dir);
     // Otherwise nothing is written until the restore has a plan.
     let writes_now = begun.is_some() || request.restore_command.is_some();
     let held = writes_now.then(|| lock(data_dir)).transpose()?;
@@ -191,7 +193,7 @@ pub async fn restore(
                 cluster,
                 backup: None,
                 wal_end: WalEnd::EarlierRun,
-                warnings: Vec::new(),
+                warnings: Vec::from_iter(of_owner),
                 is_complete: false,
                 leftovers,
             });
@@ -201,7 +203,9 @@ pub async fn restore(
     let mut succession = start.succession(then);
     succession.check().await?;
     let outcome = Box::pin(run(start, &mut succession, then, data_dir, held, progress)).await;
-    outcome.map_err(|error| after_claim(error, &succession))
+    let mut restored = outcome.map_err(|error| after_claim(error, &succession))?;
+    restored.warnings.extend(of_owner);
+    Ok(restored)
 }
 
 /// Adds the way back to an `error` after which the old cluster stays fenced.
@@ -223,22 +227,28 @@ async fn run(
     held: Option<File>,
     progress: &watch::Sender<Progress>,
 ) -> Result<Restored, RestoreError> {
-    let (mut plan, absent) = start.collect_and_plan(data_dir, progress).await?;
+    let (mut plan, mut answers) = start.collect_and_plan(data_dir, progress).await?;
+    let access = users::newest_for(&plan.repository, &plan.backups).await?;
     let _lock = held.map_or_else(|| lock(data_dir), Ok)?;
     let Start { request, interrupted, paused, regained, .. } = start;
-    let mut journal = interrupted.map_or_else(|| begin(data_dir, &request, &plan, Stage::Restoring, &regained), Ok)?;
+    let mut journal =
+        interrupted.map_or_else(|| begin(data_dir, &request, &plan, access, Stage::Restoring, &regained), Ok)?;
     if !is_fetched(data_dir) {
-        fetch_any(&mut plan, &mut journal, &request, data_dir, progress).await?;
+        fetch_any(&mut plan, &mut journal, &request, data_dir, progress).await.map_err(|error| plan.explain(error))?;
         // A failover during the download may have taken back WAL of the plan. The last look reports an error.
         let fetched = journal.data.clone();
-        if !request.order(then).has_target && renew(&mut plan, &mut journal, &request, &fetched).await.is_ok() {
+        if !request.order(then).has_target
+            && fetch_later(&plan.repository, &request, data_dir, None, &mut answers).await.is_ok()
+            && renew(&mut plan, &mut journal, &request, &fetched).await.is_ok()
+        {
             write_journal(data_dir, &journal)?;
         }
     }
-    let (cluster, leftovers) = recover(&plan, &journal, data_dir, progress).await?;
+    let (cluster, leftovers) =
+        recover(&plan, &journal, data_dir, progress).await.map_err(|error| plan.explain(error))?;
 
     // Only now, so that a backup which cannot be restored stops nobody.
-    let mut data = Replayed { request: &request, data_dir, progress, plan, journal, cluster, leftovers };
+    let mut data = Replayed { request: &request, data_dir, progress, plan, answers, journal, cluster, leftovers };
     let is_complete = match then {
         Then::Promote => Box::pin(data.settle(succession)).await?,
         Then::Pause => {
@@ -247,7 +257,7 @@ async fn run(
         }
     };
     data.finish(then, paused.as_ref().map(|paused| paused.access.clone())).await?;
-    let outcome = Restored::new(data.cluster, data.plan, paused.is_some(), &absent);
+    let outcome = Restored::new(data.cluster, data.plan, paused.is_some(), &data.answers.absent);
     Ok(Restored { is_complete, leftovers: Some(data.leftovers), ..outcome })
 }
 
@@ -258,14 +268,16 @@ pub async fn dry_run(request: &Request, data_dir: Option<&Path>) -> Result<Resto
     let begun = data_dir.map(|dir| find_begun(dir, request)).transpose()?.flatten();
     let start = Start::new(request, data_dir.zip(begun)).await?;
     let mut plan = start.plan().await?;
+    let access = users::newest_for(&plan.repository, &plan.backups).await?;
+    let of_users = users::warnings(&plan.repository, &plan.backups, &access).await?;
     if !data_dir.is_some_and(is_fetched) {
-        find_whole(&mut plan, &start.request).await?;
+        find_whole(&mut plan, &start.request).await.map_err(|error| plan.explain(error))?;
     }
-    plan.warnings.extend(users::warnings(&plan.repository, &plan.access).await?);
+    plan.warnings.extend(of_users);
     let Plan { archive, backup, limit, .. } = &plan;
     let last = archive.last_record(backup, archive.locate(backup.at.lsn).await?, limit.lsn).await?;
     let timeline = archive.history.timeline_at(Lsn::new(last.lsn.get().saturating_sub(1))).unwrap_or_default();
-    let journal = Journal::new(&start.request, &plan, Stage::Restoring, &start.regained)?;
+    let journal = Journal::new(&start.request, &plan, access, Stage::Restoring, &start.regained)?;
     let cluster = journal.cluster_at(Position::new(timeline, last.lsn), last.time_us)?;
     plan.warnings.extend(start.succession(Then::Promote).preview(&cluster).await);
     Ok(Restored::new(cluster, plan, start.paused.is_some(), &Absent::new()))

@@ -75,25 +75,38 @@ pub enum Handover {
     Ended,
 }
 
+impl Handover {
+    /// How long the old cluster gets for its next step, counted like [`Evidence::waited`].
+    pub const fn patience(self) -> Duration {
+        match self {
+            Self::Unasked | Self::Asked => ANSWER_MAX,
+            Self::Answered | Self::Demoted => END_MAX,
+            Self::Impossible | Self::Ended => Duration::ZERO,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A part of the archive cannot be used.
     Unreplayed,
     /// Another cluster has replaced the old one, and has run.
     Replaced,
-    /// Another cluster has fenced the old one, but is not known to have run.
+    /// Another cluster has fenced the old one or may have, but is not known to have run.
     Claimed,
     /// An operator has lifted the fence of an earlier attempt with this data.
     Dismissed,
-    /// The notes say that later commits may be elsewhere, or cannot be read.
+    /// The notes say that later commits may be elsewhere.
     Outdated,
+    /// The notes cannot be read, so they may say any of the above.
+    Unreadable,
     /// Only timestamps suggest that another cluster has taken over.
     Guess,
-    /// The old cluster has stopped its writes, but its last commits have not arrived.
+    /// The old cluster has stopped its writes or was told to, but its last commits are not known to have arrived.
     Unfinished,
     /// The demotion can still be taken back.
     Revocable,
-    /// What the last sign of life, a backup or a growing archive says about the loss.
+    /// What the last sign of life, a recorded end, a backup or a growing archive says about the loss.
     LastSeen,
     /// A majority of the old members has identified itself.
     MajorityAnswers,
@@ -108,7 +121,8 @@ pub struct Evidence {
     /// Each with a text for people.
     pub findings: Vec<(Kind, String)>,
     pub handover: Handover,
-    /// Since the claim was written, or else since the first decision.
+    /// From the claim, or else from the first decision, until the reading of this evidence began. The time of the reading must not
+    /// count, because the old cluster may answer meanwhile.
     pub waited: Duration,
 }
 
@@ -144,13 +158,15 @@ impl Order {
             Kind::MajorityListens => self.intent != Some(Intent::Copy),
             Kind::Unreplayed | Kind::Unfinished => true,
             // The setting may have been left in place since the last disaster.
-            Kind::Replaced if self.way == Way::RestoreFrom => self.intent == Some(Intent::Replace),
+            Kind::Replaced | Kind::Unreadable if self.way == Way::RestoreFrom => self.intent == Some(Intent::Replace),
             // A server repeats its restore automatically, whereas a repeated command is a new order.
             Kind::Dismissed => self.way == Way::RestoreFrom && self.intent == Some(Intent::Replace),
-            // The survivor would be fenced at its next start.
-            Kind::Replaced | Kind::Claimed if self.way == Way::Recover => self.intent != Some(Intent::Copy),
+            // A recovery uses its survivor up, and would make a second primary.
+            Kind::Replaced | Kind::Claimed | Kind::Guess if self.way == Way::Recover => {
+                self.intent != Some(Intent::Copy)
+            }
             // A restore can be repeated after its warning, but a promotion uses its standby up.
-            Kind::Replaced | Kind::Claimed | Kind::Outdated | Kind::Guess => {
+            Kind::Replaced | Kind::Claimed | Kind::Outdated | Kind::Unreadable | Kind::Guess => {
                 self.way == Way::Promote && self.takes_over()
             }
             Kind::Revocable | Kind::LastSeen | Kind::Notice => false,
@@ -168,11 +184,11 @@ pub fn decide(order: Order, evidence: Evidence) -> Verdict {
     let Evidence { mut findings, handover, waited } = evidence;
     let handover = if order.takes_over() { handover } else { Handover::Impossible };
     let has_ended = handover == Handover::Ended;
-    let may_answer = !order.accepts_loss && waited < ANSWER_MAX;
+    let has_time = waited < handover.patience();
+    let may_answer = !order.accepts_loss && has_time;
     let waits = match handover {
-        Handover::Asked => may_answer,
-        Handover::Answered => !order.accepts_loss && waited < END_MAX,
-        Handover::Demoted => waited < END_MAX,
+        Handover::Asked | Handover::Answered => may_answer,
+        Handover::Demoted => has_time,
         Handover::Impossible | Handover::Unasked | Handover::Ended => false,
     };
 

@@ -319,7 +319,7 @@ pub const LIMITS: &[Limit] = &[
     Limit {
         what: "scans in progress on a node",
         most: Bound::Count(SCANS_MAX as u64),
-        doc: "Further ones wait, for at most 10 seconds",
+        doc: "Further ones wait, for at most 10 seconds; a large range of etcd waits until its deadline",
     },
     Limit {
         what: "watches on a node",

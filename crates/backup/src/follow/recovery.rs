@@ -33,7 +33,7 @@ use crate::restore::error::RestoreError;
 use crate::restore::fetch::fetch_any;
 use crate::restore::journal::{Journal, Stage, begin, is_fetched, read_journal, remove_journal, write_journal};
 use crate::restore::plan::{plan_standby, resume};
-use crate::restore::replay::{apply_all, catch_up, continuation};
+use crate::restore::replay::{apply_all, catch_up, catch_up_with_received, continuation};
 use crate::restore::{Progress, Request, Target, after_claim, describe, users};
 use crate::succession::{Settled, Succession};
 
@@ -102,7 +102,8 @@ impl Recovery {
             Request { system_id, key_file: key_file.map(Path::to_owned), ..Request::everything(url.to_owned()) };
         let repository = request.repository(system_id).await?;
         let plan = plan_standby(&repository, &request).await?;
-        let journal = begin(data_dir, &request, &plan, Stage::Following, &[])?;
+        let access = users::newest_for(&repository, &plan.backups).await?;
+        let journal = begin(data_dir, &request, &plan, access, Stage::Following, &[])?;
         Ok(Self { key_file: request.key_file, ..Self::new(data_dir, journal) })
     }
 
@@ -155,17 +156,20 @@ impl Recovery {
         &self.journal.data
     }
 
+    /// The id under which a promotion that has not ended may have fenced the old cluster.
+    pub fn announced_as(&self) -> Option<SystemId> {
+        self.journal.promoted_as
+    }
+
     /// The users that are in force, without a key for tokens.
     pub fn access(&self) -> Access {
         self.journal.access()
     }
 
-    /// Makes the next updates do what they otherwise do once a minute: read the manifests, search ahead with the command,
-    /// and search for a successor.
+    /// Makes the next updates do what they otherwise do once a minute: read the manifests, and search ahead with the command.
     pub fn forget_checks(&mut self) {
         self.manifests_read_at = None;
         self.command.iter_mut().for_each(CommandArchive::search_in_next_round);
-        self.successors.search_in_next_round();
     }
 
     /// Whether the updates and the replay may find something. `has_failed` tells of their last round.
@@ -191,7 +195,7 @@ impl Recovery {
             // The replay reports a repository that is away, and a standby may have rights only to its own cluster.
             tracing::debug!(%error, "cannot look for newer clusters in the repository");
         }
-        self.successors.found()
+        self.successors.found().last().copied()
     }
 
     /// Takes newer users from the repository, and locks the data if a backup had users that the repository lacks. After an error the
@@ -201,7 +205,8 @@ impl Recovery {
         let is_due = self.manifests_read_at.is_none_or(|at| at.elapsed() >= MANIFESTS_INTERVAL);
         let newer = async {
             if is_due {
-                needed = users::needed(&repository).await?.filter(|needed| *needed > known.revision);
+                let backups = repository.manifests().await?.readable;
+                needed = users::needed_by(&backups).filter(|needed| *needed > known.revision);
             }
             users::newer(&repository, known, needed).await
         };
@@ -279,7 +284,7 @@ impl Recovery {
             return Ok(repository.clone());
         }
         let encryption = Encryption::with_key_file(self.key_file.as_deref());
-        let opened = Repository::open(self.url(), self.journal.data.old_system_id, encryption)?;
+        let opened = Repository::open(self.url(), self.journal.data.old_system_id, encryption)?.remembering_manifests();
         Ok(self.repository.get_or_init(|| opened).clone())
     }
 
@@ -335,12 +340,38 @@ impl Recovery {
                 .await
                 .map(|()| Replayed::All)?,
         };
+        self.check_followable(&repository).await.map(|()| replayed)
+    }
+
+    /// Like [`Recovery::replay`], for a promotion. It also takes the incomplete segment of `wal receive`.
+    pub async fn replay_all(&mut self, engine: &Engine) -> Result<Replayed, FollowError> {
+        let history = Arc::new(self.timelines(&self.journal.data.history)?);
+        let repository = self.repository()?;
+        let of_command = match &mut self.command {
+            Some(command) => {
+                command.replay(engine, continuation(engine, repository.clone(), Arc::clone(&history))?).await
+            }
+            None => Ok(Replayed::All),
+        };
+
+        // An operator who accepts the failure of the command still gets what the repository has.
+        let of_repository = match of_command {
+            Ok(Replayed::Part) => Ok(()),
+            Ok(Replayed::All) | Err(_) => catch_up_with_received(engine, repository.clone(), history).await,
+        };
+
+        let replayed = of_command?;
+        of_repository?;
+        self.check_followable(&repository).await.map(|()| replayed)
+    }
+
+    async fn check_followable(&self, repository: &Repository) -> Result<(), FollowError> {
         repository.check_undisputed().await?;
-        self.unusable_wal.clone().map_or(Ok(replayed), |why| Err(FollowError::Unfollowable { why }))
+        self.unusable_wal.clone().map_or(Ok(()), |why| Err(FollowError::Unfollowable { why }))
     }
 
     /// Applies all WAL that `engine` has, and takes a step of the `attempt`, which is `None` at first. After `None`, the caller
-    /// replays the archive, and calls again. After a success, [`Recovery::promote`] must follow.
+    /// calls [`Recovery::replay_all`], and then this again. After a success, [`Recovery::promote`] must follow.
     pub async fn take_over(
         &mut self,
         engine: &Engine,
@@ -359,9 +390,15 @@ impl Recovery {
             findings.push((Kind::Notice, why.to_owned()));
         }
 
+        let repository = self.repository()?;
+        if !self.is_paused() && repository.is_encrypted() && !repository.is_at(&wanted.data.settings.archive_url) {
+            let why = "if \"wal receive\" writes here, only a restore with --unfinished-dir gets its last commits";
+            findings.push((Kind::Notice, why.to_owned()));
+        }
+
         let order = Order { way: Way::Promote, intent, accepts_loss, has_target: self.is_paused() };
-        let first = Succession::new(order, self.repository()?, self.key_file.clone(), self.journal.promoted_as);
-        let succession = attempt.get_or_insert(first);
+        let first = Succession::new(order, repository, self.key_file.clone(), self.journal.promoted_as);
+        let succession = attempt.get_or_insert(first.suspecting(self.successors.found()));
         let stepping = async {
             apply_all(engine).await?;
             succession.step(describe(&wanted, engine)?, findings, |id| self.journal.remember(id, &self.data_dir)).await

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use understudy_rules::state::{HistoryEntry, timeline_history};
-use understudy_types::text::with_causes;
-use understudy_types::{Lsn, SegmentNo, SegmentSize, TimelineHistory, TimelineId, run_blocking};
+use understudy_types::{Lsn, SegmentNo, SegmentSize, TimelineHistory, TimelineId};
 use understudy_wal::segment::{SegmentHeader, parse_segment_file_name};
 
-use super::archive::{Archive, Stretch};
+use super::archive::{Archive, Stretch, find_received};
 use super::error::ArchiveError;
-use super::history::{HistoryFiles, is_unread, latest_with_wal, list_timelines};
+use super::history::{HistoryFiles, latest_with_wal, list_timelines};
 use super::index::Index;
 use super::part::{Kind, NeededWal, Part, State};
 use crate::repository::{
@@ -61,9 +60,8 @@ impl ArchivedWal {
         noted.retain(|name| parse_segment_file_name(name, segment_size).is_some());
 
         let mut unusable_wal = None;
-        let copied = Arc::clone(&index.repository);
-        let received = run_blocking(move || ReceivedWal::find(&copied)).await.unwrap_or_else(|error| {
-            unusable_wal = Some(format!("the WAL in received/ cannot be read: {}", with_causes(&error)));
+        let received = find_received(&index.repository).await.unwrap_or_else(|error| {
+            unusable_wal = Some(error.to_string());
             None
         });
 
@@ -74,7 +72,7 @@ impl ArchivedWal {
             }
             listed => listed?,
         };
-        let files = HistoryFiles::read(archive, &timelines.with_history).await?;
+        let mut files = HistoryFiles::read(archive, &timelines.with_history).await?;
         // A backup may be newer than the archive, or there may be no archive.
         let history = std::cmp::max_by_key(&files.whole[..], index.history_of_backups(), |it| it.len()).to_vec();
         let known = latest_of(&history);
@@ -83,6 +81,7 @@ impl ArchivedWal {
         let with_wal = match depth {
             Depth::Timelines => latest_with_wal(archive, &timelines.with_directory, known).await?,
             Depth::Segments => {
+                files.read_earlier(archive, &timelines.with_history).await;
                 segments = list_segments(archive, &timelines.with_directory, segment_size).await?;
                 segments.last().map_or(known, |segment| segment.timeline)
             }
@@ -209,8 +208,8 @@ impl ArchivedWal {
     /// Why it is not known what the archive contains.
     pub(super) fn unknown(&self) -> Option<String> {
         let url = self.repository.url();
-        let unread = self.files.faults.iter().map(|(_, error)| error).find(|error| is_unread(error));
-        let of_history = unread.or(self.lost_history()).map(ToString::to_string);
+        let unread = self.files.faults.iter().map(|(_, error)| error).find(|error| error.is_unread());
+        let of_history = unread.or(self.lost_history()).or(self.files.unread_earlier.as_ref()).map(ToString::to_string);
         let of_segment = self.segments.iter().find_map(|ListedSegment { listed, .. }| {
             Some(format!("WAL segment {} in {url} cannot be read: {}", listed.name, listed.fault.as_ref()?))
         });

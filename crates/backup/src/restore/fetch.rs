@@ -58,7 +58,7 @@ pub(crate) async fn fetch_any(
         fs::remove_dir_all(&store).map_err(RestoreError::io("remove", &store))?;
         remove_if_present(&prefix)?;
         RealFiles.sync_dir(data_dir).map_err(RestoreError::io("sync", data_dir))?;
-        *journal = begin(data_dir, request, plan, journal.stage, &journal.regained)?;
+        *journal = begin(data_dir, request, plan, journal.data.access.clone(), journal.stage, &journal.regained)?;
     }
 }
 
@@ -97,19 +97,27 @@ impl Skipped {
     ) -> Result<(), RestoreError> {
         let (id, at) = (damaged.backup.id.clone(), damaged.backup.at);
         self.ids.push(id.clone());
-        let mut other = match plan(&damaged.repository, request, None, &self.ids).await {
-            Ok(other) if other.archive.locate(other.backup.at.lsn).await?.reaches(at.lsn) => other,
-            Err(error @ RestoreError::Repository(RepositoryError::Store { .. } | RepositoryError::Key(_))) => {
-                return Err(error);
+        let skipped = damaged.skipped.clone().unwrap_or_else(|| format!("backup {id} cannot be used: {damage}"));
+
+        let planning = async {
+            let other = plan(&damaged.repository, request, None, &self.ids).await?;
+            let reaches = other.archive.locate(other.backup.at.lsn).await?.reaches(at.lsn);
+            Ok::<_, RestoreError>(reaches.then_some(other))
+        };
+        let mut other = match planning.await {
+            Ok(Some(other)) => other,
+            Err(RestoreError::Repository(error)) if error.is_unread() || matches!(error, RepositoryError::Key(_)) => {
+                damaged.skipped = Some(skipped);
+                return Err(error.into());
             }
             // The next attempt may succeed.
-            Ok(_) | Err(_) if matches!(damage, RepositoryError::Store { .. }) => return Err(damage.into()),
+            Ok(_) | Err(_) if damage.is_unread() => return Err(damage.into()),
             Ok(_) | Err(_) => return Err(RestoreError::DamagedBackup { id, damage }),
         };
         self.warnings
             .push(format!("backup {id} cannot be used, so an earlier one and its WAL take its place: {damage}"));
         other.warnings.extend(self.warnings.iter().cloned());
-        *damaged = other;
+        *damaged = Plan { skipped: Some(skipped), ..other };
         Ok(())
     }
 }

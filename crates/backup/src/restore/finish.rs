@@ -8,11 +8,12 @@ use understudy_rules::succession::{Kind, LOOKS_MAX, still_growing};
 use understudy_types::run_blocking;
 use understudy_types::text::with_causes;
 
+use super::collect::{Answers, fetch_later};
 use super::journal::{Journal, Stage, remove_journal, write_journal};
 use super::plan::{Plan, plan};
 use super::{Leftovers, Phase, Progress, Request, RestoreError, Then, recover, users};
 use crate::new_cluster::{self, NewCluster};
-use crate::succession::{STEP_INTERVAL, Succession};
+use crate::succession::Succession;
 
 /// Data that has reached the end of its plan.
 pub(super) struct Replayed<'a> {
@@ -20,6 +21,7 @@ pub(super) struct Replayed<'a> {
     pub data_dir: &'a Path,
     pub progress: &'a watch::Sender<Progress>,
     pub plan: Plan,
+    pub answers: Answers,
     pub journal: Journal,
     pub cluster: NewCluster,
     pub leftovers: Leftovers,
@@ -60,7 +62,7 @@ impl Replayed<'_> {
                 self.plan.warnings.extend(settled.warnings.into_iter().map(|(_, text)| text));
                 return Ok(settled.is_complete);
             }
-            tokio::time::sleep(STEP_INTERVAL).await;
+            while !succession.is_due().await {}
         }
     }
 
@@ -78,7 +80,7 @@ impl Replayed<'_> {
 
         for _ in 0..LOOKS_MAX {
             let end = self.cluster.end;
-            match renew(&mut self.plan, &mut self.journal, self.request, &self.cluster).await {
+            match self.look().await {
                 Ok(true) => {
                     write_journal(self.data_dir, &self.journal)?;
                     (self.cluster, self.leftovers) =
@@ -98,13 +100,21 @@ impl Replayed<'_> {
         Ok(Some(still_growing(self.cluster.end)))
     }
 
+    /// Returns whether the archive has WAL after the data.
+    async fn look(&mut self) -> Result<bool, RestoreError> {
+        let end = self.cluster.end.lsn;
+        fetch_later(&self.plan.repository, self.request, self.data_dir, Some(end), &mut self.answers).await?;
+        renew(&mut self.plan, &mut self.journal, self.request, &self.cluster).await
+    }
+
     /// `earlier` are the users of the paused restore that this one continues.
     pub async fn finish(&mut self, then: Then, earlier: Option<Access>) -> Result<(), RestoreError> {
         // The users may have changed since the restore began, which may have been in an earlier run.
-        let known = [users::newest(&self.plan.repository).await?, self.journal.data.access.clone()];
+        let backups = self.plan.repository.manifests().await?.readable;
+        let known = [users::newest_for(&self.plan.repository, &backups).await?, self.journal.data.access.clone()];
         let newest = known.into_iter().chain(earlier).max_by_key(|access| (access.revision, !users::is_locked(access)));
         self.cluster.access = newest.unwrap_or_default();
-        self.plan.warnings.extend(users::warnings(&self.plan.repository, &self.cluster.access).await?);
+        self.plan.warnings.extend(users::warnings(&self.plan.repository, &backups, &self.cluster.access).await?);
         self.journal.data = self.cluster.clone();
         self.cluster.access = self.journal.access();
 

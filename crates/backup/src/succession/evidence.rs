@@ -5,12 +5,15 @@ use std::path::Path;
 use understudy_rules::fate::{Standing, Successors};
 use understudy_rules::reads::reading::{self, judge};
 use understudy_rules::settings::{SETTINGS, Settings};
-use understudy_rules::state::timeline_history;
+use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_rules::succession::{Handover, Intent, Kind, Order, Way};
 use understudy_types::{SystemId, command_for, quoted, unix_ms};
 
+use super::pause::KnownNotes;
+use super::rivals::{self, Noted};
 use crate::new_cluster::{self, NewCluster};
 use crate::repository::fate::{Ending, Fate, Outcome, Seen};
+use crate::repository::successor::Successor;
 use crate::repository::{Encryption, Repository, RepositoryError};
 use crate::restore::time_text;
 
@@ -27,6 +30,10 @@ pub struct Inquiry<'a> {
     pub key_file: Option<&'a Path>,
     /// The successors that a member knows without a repository.
     pub known: Successors,
+    /// The newer clusters that a standby has found before. They count if the search fails now.
+    pub suspects: &'a [Successor],
+    /// The timelines of the old cluster, which tell its relatives from strangers; `None` until they are known.
+    pub history: Option<&'a [HistoryEntry]>,
     /// The cluster that would be made; `None` until its data is there.
     pub data: Option<&'a NewCluster>,
     /// The id under which the old cluster may have been told of the new one already.
@@ -48,6 +55,8 @@ pub struct Gathered {
     pub(super) demotion: Option<u64>,
     /// The settings at the recorded end of the old cluster.
     pub(super) last_settings: Option<Settings>,
+    /// The notes, if the next step of the old cluster in a handover changes them.
+    pub(super) awaited: Option<KnownNotes>,
 }
 
 /// What a repository says about the fate of the old cluster.
@@ -56,6 +65,8 @@ struct Notes {
     seen: Option<Seen>,
     /// Where demotions are decided.
     deciding: Repository,
+    /// What that repository alone says.
+    of_deciding: Fate,
 }
 
 /// What cannot be read is a finding, too.
@@ -70,13 +81,25 @@ pub async fn gather(inquiry: &Inquiry<'_>) -> Gathered {
         successors.learn(successor);
     }
     gathered.choose_id(&successors, announced_as, data);
+    if let Some(id) = announced_as.filter(|_| notes.is_none() && order.intent == Some(Intent::Replace)) {
+        let why = format!("it is not known whether the claim of cluster {id} was answered, or lifted by an operator");
+        gathered.findings.push((Kind::Unfinished, why));
+    }
 
     if let Some(notes) = &notes
         && let Err(error) = notes.deciding.impatiently(gathered.read_handover(inquiry, notes, &mut successors)).await
     {
         gathered.findings.push(unknown(&error));
     }
-    gathered.note_rivals(order, &successors, notes.as_ref().map(|notes| &notes.deciding)).await;
+
+    // Otherwise later commits are not wanted, or are known not to exist.
+    let is_open_ended = !order.has_target && gathered.handover != Some(Handover::Ended);
+    let noted = Noted {
+        successors: successors.all().filter(|successor| successor.system_id != gathered.system_id).collect(),
+        repository: notes.as_ref().map(|notes| &notes.deciding),
+        seen_ms: notes.as_ref().and_then(|notes| notes.seen.as_ref()).map(|seen| seen.time_ms),
+    };
+    gathered.findings.extend(rivals::find(inquiry, &noted, is_open_ended).await);
 
     if let (Some(notes), Some(given)) = (&notes, inquiry.given) {
         let departure = notes.seen.as_ref().and_then(|seen| seen.departure_from(given.url()));
@@ -84,7 +107,8 @@ pub async fn gather(inquiry: &Inquiry<'_>) -> Gathered {
         if let Some((seen, data)) = notes.seen.as_ref().zip(data) {
             gathered.compare(order, seen, data);
         }
-        if let Some(data) = data.filter(|_| !order.has_target && gathered.handover != Some(Handover::Ended)) {
+        if let Some(data) = data.filter(|_| is_open_ended) {
+            gathered.findings.extend(further_end(notes, data).await.map(|why| (Kind::LastSeen, why)));
             gathered.findings.extend(further_backup(given, data).await.map(|why| (Kind::LastSeen, why)));
         }
     }
@@ -119,7 +143,11 @@ impl Gathered {
         let mut fate = self.or_unknown(given.impatiently(given.fate()).await)?;
         // A claim counts even if no content can be read, as without the key.
         let seen = match given.impatiently(given.last_seen(&fate)).await {
-            Err(RepositoryError::Damaged { .. }) => None,
+            Err(error @ RepositoryError::Damaged { .. }) => {
+                self.findings
+                    .push((Kind::LastSeen, format!("it is not known when the old cluster was last seen: {error}")));
+                None
+            }
             read => self.or_unknown(read).flatten(),
         };
         if let Some(seen) = &seen {
@@ -136,9 +164,10 @@ impl Gathered {
                 fate.successors.learn(successor);
             }
             fate.demotion = newer.demotion;
-            return Some(Notes { fate, seen, deciding: original });
+            fate.ended.clone_from(&newer.ended);
+            return Some(Notes { fate, seen, deciding: original, of_deciding: newer });
         }
-        Some(Notes { fate, seen, deciding: given.clone() })
+        Some(Notes { of_deciding: fate.clone(), fate, seen, deciding: given.clone() })
     }
 
     fn choose_id(&mut self, successors: &Successors, announced_as: Option<SystemId>, data: Option<&NewCluster>) {
@@ -158,7 +187,7 @@ impl Gathered {
     async fn read_handover(
         &mut self,
         inquiry: &Inquiry<'_>,
-        Notes { fate, deciding, .. }: &Notes,
+        Notes { fate, deciding, of_deciding, .. }: &Notes,
         successors: &mut Successors,
     ) -> Result<(), RepositoryError> {
         let takes_over = inquiry.order.takes_over() && !self.original_url.is_empty();
@@ -182,8 +211,12 @@ impl Gathered {
             None => (Handover::Unasked, None),
         };
         self.handover = Some(handover);
-        if let Some(ending) = ending
-            && let Some(ended) = deciding.end_of(ending).await?
+
+        let Some(ending) = ending.filter(|ending| fate.ended.contains(ending)) else {
+            self.awaited = Some(KnownNotes { repository: deciding.clone(), fate: of_deciding.clone() });
+            return Ok(());
+        };
+        if let Some(ended) = deciding.end_of(ending).await?
             && let Ok(history) = timeline_history(&data.history)
             && judge(&history, data.end, ended.end) == reading::Verdict::Covered
         {
@@ -191,25 +224,6 @@ impl Gathered {
             self.handover = Some(Handover::Ended);
         }
         Ok(())
-    }
-
-    async fn note_rivals(&mut self, order: Order, successors: &Successors, repository: Option<&Repository>) {
-        let own = self.system_id;
-        let (fencing, reported): (Vec<_>, Vec<_>) =
-            successors.undismissed().filter(|it| it.system_id != own).partition(|it| it.standing.fences());
-
-        for rival in fencing {
-            let (kind, last) = match repository {
-                Some(repository) => heir_of(repository, rival.system_id).await,
-                None => (Kind::Claimed, rival.system_id),
-            };
-            self.findings.push((kind, rival_text(order.way, last)));
-        }
-        if !reported.is_empty() && order.intent != Some(Intent::Copy) {
-            let ids = Vec::from_iter(reported.iter().map(|it| it.system_id.to_string())).join(", ");
-            let why = format!("other clusters were made from the old one, and may accept writes, too: {ids}");
-            self.findings.push((Kind::Notice, why));
-        }
     }
 
     /// Notes what the last sign of life of the old cluster proves the new one to lack.
@@ -236,11 +250,19 @@ impl Gathered {
     }
 }
 
-/// The last cluster in the chain of replacements that begins with `rival`, and whether it is known to have run.
-async fn heir_of(repository: &Repository, rival: SystemId) -> (Kind, SystemId) {
-    let last = repository.impatiently(repository.end_of_chain(rival)).await.map_or(rival, |(last, _)| last);
-    let has_run = repository.impatiently(repository.of_other(last).check_archive()).await.is_ok();
-    (if has_run { Kind::Replaced } else { Kind::Claimed }, last)
+/// A recorded end was archived, so the repository has lost WAL if the data does not reach it.
+async fn further_end(Notes { fate, deciding, .. }: &Notes, data: &NewCluster) -> Option<String> {
+    let history = timeline_history(&data.history).ok()?;
+    let mut furthest = None;
+    for &ending in &fate.ended {
+        match deciding.impatiently(deciding.end_of(ending)).await {
+            Ok(ended) => furthest = furthest.max(ended.map(|ended| ended.end)),
+            Err(error) => return Some(format!("it is not known where the old cluster has ended: {error}")),
+        }
+    }
+
+    let end = furthest.filter(|end| matches!(judge(&history, data.end, *end), reading::Verdict::Wait(_)))?;
+    Some(format!("the old cluster has recorded its end at {end}, with WAL that the new one lacks"))
 }
 
 /// Backups may go on while no WAL is archived.
@@ -255,16 +277,7 @@ async fn further_backup(repository: &Repository, data: &NewCluster) -> Option<St
 }
 
 fn unknown(error: &RepositoryError) -> (Kind, String) {
-    (Kind::Outdated, format!("it is not known what has become of the old cluster: {error}"))
-}
-
-pub(crate) fn rival_text(way: Way, rival: SystemId) -> String {
-    let advice = match way {
-        Way::Restore | Way::Promote => format!("to get its commits, use a new --data-dir and --system-id {rival}"),
-        Way::RestoreFrom => format!("to get its commits, set system_id to {rival}"),
-        Way::Recover => "use that cluster, or make sure that it is stopped permanently".to_owned(),
-    };
-    format!("cluster {rival} has replaced this one; {advice}")
+    (Kind::Unreadable, format!("it is not known what has become of the old cluster: {error}"))
 }
 
 fn cancelled(time_ms: i64) -> Option<(Kind, String)> {

@@ -48,7 +48,11 @@ pub async fn run(client: &Client, printer: Printer, timeout: Duration, args: Pro
     let exists_already = before.system_id == *system_id;
     let warning_lines = losses(false, &warnings);
     let text = match exists_already {
-        true => format!("cluster {system_id} exists already\n{warning_lines}"),
+        true => {
+            warnings.extend((!problem.is_empty()).then(|| problem.clone()));
+            let losses = losses(promoted.complete && problem.is_empty(), &warnings);
+            format!("cluster {system_id} exists already\n{losses}")
+        }
         false => text(&promoted, &before, &warnings),
     };
     printer.print(Report::empty().text(text).json_notes(warning_lines.lines()))?;

@@ -353,7 +353,8 @@ fn timeout_line(timeout: &v1::AdaptiveTimeoutStatus) -> String {
 fn sync_line(sync: &v1::SyncStatus) -> String {
     let rule = if sync.synchronous_standby_names.is_empty() { "none" } else { &sync.synchronous_standby_names };
     let list = match (sync.acks, sync.members.as_slice()) {
-        (0, _) | (_, []) => "commits need no standby".to_owned(),
+        (0, _) => "commits need no standby".to_owned(),
+        (_, []) => "commits wait, because no standby is on the list".to_owned(),
         (acks, members) => format!("commits need {acks} of {{{}}}", members.join(", ")),
     };
     format!("{rule}, mode {}; {list}", sync.mode())

@@ -14,6 +14,7 @@
 mod cleanup;
 mod promoter;
 mod publish;
+mod report;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +23,8 @@ use tokio::sync::watch;
 use understudy_backup::follow::recovery::{Promotion, Recovery};
 use understudy_backup::follow::{CommandArchive, FollowError, Replayed};
 use understudy_backup::new_cluster::NewCluster;
-use understudy_backup::repository::RepositoryError;
 use understudy_backup::restore::{Progress, RestoreError};
-use understudy_backup::succession::{STEP_INTERVAL, Settled, Succession};
+use understudy_backup::succession::{Settled, Succession};
 use understudy_engine::Engine;
 use understudy_rules::succession::{Kind, LOOKS_MAX, still_growing};
 use understudy_types::text::with_causes;
@@ -33,6 +33,7 @@ use understudy_types::{SystemId, WatchExt, WatchReceiverExt, run_blocking};
 use self::cleanup::clean_up;
 use self::promoter::Callers;
 pub use self::promoter::Promoter;
+pub use self::report::PromotionReport;
 use crate::agent::close;
 use crate::directory::disk::format_mib;
 use crate::directory::identity::DataDirError;
@@ -70,6 +71,21 @@ struct Request {
 impl Request {
     fn new(promotion: Promotion) -> Self {
         Self { promotion, attempt: None, looks: 0 }
+    }
+
+    /// Waits until the next step is due. Returns false if the caller has given up.
+    async fn pause(&mut self, callers: &mut Callers) -> bool {
+        let attempt = self.attempt.as_mut().expect("a pause follows a step");
+        loop {
+            let is_due = attempt.is_due().await;
+            // After a claim, giving up would leave no cluster that accepts writes.
+            if attempt.claim().is_none() && callers.end_if_cancelled() {
+                return false;
+            }
+            if is_due {
+                return true;
+            }
+        }
     }
 }
 
@@ -116,6 +132,12 @@ impl RecoveryTask {
         }
         close(engine, store_in_use).await?;
         let Some(promoted) = promotion else { return Ok(Ended::Stopped) };
+
+        let report = PromotionReport::of(promoted.clone());
+        let data_dir = self.node.config.data_dir.clone();
+        if let Err(error) = run_blocking(move || report.store(&data_dir)).await {
+            tracing::warn!(%error, "cannot keep the result of the promotion for a repeated call");
+        }
         recovery.promote(&promoted.cluster).await.map_err(failed)?;
         let NewCluster { system_id, old_system_id, end, .. } = &promoted.cluster;
         tracing::info!(%system_id, %old_system_id, %end, complete = promoted.is_complete, "the data belongs to a new cluster");
@@ -142,7 +164,7 @@ impl RecoveryTask {
         let fetching = async {
             loop {
                 match self.fetch(&progress).await {
-                    Err(RestoreError::Repository(error @ RepositoryError::Store { .. })) => {
+                    Err(RestoreError::Repository(error)) if error.is_unread() => {
                         self.node.set_waiting_for(Some("this server waits for the archive".to_owned()));
                         self.node.show_problem(Some(error.to_string()));
                         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -185,7 +207,8 @@ impl RecoveryTask {
     async fn follow(&mut self, recovery: &mut Recovery, engine: &Engine) -> Settled {
         let node = Arc::clone(&self.node);
         let followed = recovery.repository().ok().filter(|_| !recovery.is_paused());
-        let promoting = self.replay_until_promoted(recovery, engine);
+        let (announce, announced_as) = watch::channel(recovery.announced_as());
+        let promoting = self.replay_until_promoted(recovery, engine, &announce);
         let publishing = async {
             loop {
                 node.publish_report(engine);
@@ -197,12 +220,18 @@ impl RecoveryTask {
         tokio::select! {
             promoted = promoting => promoted,
             never = clean_up(cleanup_command, engine, &node.problems) => match never {},
-            never = node.publish_source(followed, engine) => match never {},
+            never = node.publish_source(followed, engine, announced_as) => match never {},
             () = publishing => unreachable!("it never ends"),
         }
     }
 
-    async fn replay_until_promoted(&mut self, recovery: &mut Recovery, engine: &Engine) -> Settled {
+    /// `announce` gets each change of [`Recovery::announced_as`].
+    async fn replay_until_promoted(
+        &mut self,
+        recovery: &mut Recovery,
+        engine: &Engine,
+        announce: &watch::Sender<Option<SystemId>>,
+    ) -> Settled {
         let mut inbox = Inbox::new(&self.node.config.data_dir);
         let mut requested: Option<Request> = None;
         let node = &self.node;
@@ -227,7 +256,8 @@ impl RecoveryTask {
             let replays =
                 of_users.is_none() || requested.as_ref().is_some_and(|request| request.promotion.accepts_loss);
             let before = engine.wal().end();
-            let replayed = if replays { node.catch_up(recovery, engine).await } else { Ok(Replayed::All) };
+            let replayed =
+                if replays { node.catch_up(recovery, engine, requested.is_some()).await } else { Ok(Replayed::All) };
             let has_more = replayed == Ok(Replayed::Part);
             let problem = of_users.into_iter().chain(replayed.err()).reduce(|users, wal| format!("{users}; {wal}"));
             node.show_problem(problem.clone());
@@ -243,10 +273,8 @@ impl RecoveryTask {
                     requested = callers.next(Duration::ZERO).await.map(Request::new);
                 }
                 findings.push((Kind::Unreplayed, format!("this server is still replaying the archive, at {end}")));
-            } else {
-                let successor = recovery.successor().await;
-                node.show_successor(successor);
-                findings.extend(successor.filter(|it| it.has_taken_over).map(|it| (Kind::Guess, it.to_string())));
+            } else if requested.is_none() {
+                node.show_successor(recovery.successor().await);
             }
 
             // More may have been archived during the replay.
@@ -260,14 +288,13 @@ impl RecoveryTask {
 
             if let Some(mut request) = requested.take() {
                 let outcome = recovery.take_over(engine, request.promotion, &mut request.attempt, findings).await;
+                announce.send_replace(recovery.announced_as());
                 let claim = request.attempt.as_ref().and_then(Succession::claim);
                 node.show_claim(claim.filter(|_| outcome.is_ok()));
                 match outcome {
                     Ok(Some(settled)) => return settled,
                     Ok(None) => {
-                        tokio::time::sleep(STEP_INTERVAL).await;
-                        // After a claim, giving up would leave no cluster that accepts writes.
-                        if claim.is_some() || !callers.end_if_cancelled() {
+                        if request.pause(callers).await {
                             requested = Some(Request { looks: 0, ..request });
                         }
                     }
@@ -289,7 +316,7 @@ impl NodeHandles {
     }
 
     /// Replays what is archived. The error is a text for users.
-    async fn catch_up(&self, recovery: &mut Recovery, engine: &Engine) -> Result<Replayed, String> {
+    async fn catch_up(&self, recovery: &mut Recovery, engine: &Engine, is_promoting: bool) -> Result<Replayed, String> {
         if recovery.is_paused() {
             return Ok(Replayed::All);
         }
@@ -304,7 +331,7 @@ impl NodeHandles {
             if let Err(error) = recovery.update_settings().await {
                 tracing::warn!(%error, "cannot take the settings of the newest backup");
             }
-            recovery.replay(engine).await
+            if is_promoting { recovery.replay_all(engine).await } else { recovery.replay(engine).await }
         };
         replaying.await.map_err(|error: FollowError| with_causes(&error))
     }

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use understudy_backup::new_cluster::{self, NewCluster};
+use understudy_backup::ownership;
 use understudy_backup::repository::{Repository, without_key};
 use understudy_backup::restore::{Leftovers, Reachable};
 use understudy_backup::salvage::intact::{Intact, open_log};
@@ -24,7 +25,7 @@ use understudy_backup::succession::{Inquiry, SuccessionError, gather, judge};
 use understudy_engine::{Engine, EngineConfig, RejoinError, SystemClock};
 use understudy_net::tls::ServerTls;
 use understudy_rules::failover::tolerance::is_last_writer;
-use understudy_rules::fate::Standing;
+use understudy_rules::fate::{Standing, Successors};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::rewind::{Cause, Rewind};
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
@@ -44,7 +45,6 @@ use crate::directory::opening::last_failure;
 use crate::directory::promises::PromiseFile;
 use crate::directory::start::DataDir;
 use crate::error::NodeError;
-use crate::fate::KnownFate;
 use crate::mesh::admission::Revert;
 
 const WITNESS: &str = "a witness holds no data: recover another node";
@@ -162,8 +162,10 @@ impl Survivor {
         data: Option<&NewCluster>,
     ) -> Result<(Option<Standing>, Vec<String>), SuccessionError> {
         let mut findings = Vec::new();
-        let mut known =
-            KnownFate::open(&RealFiles, self.dir.path(), self.state.system_id).unwrap_or_default().successors();
+        let mut known = state::successors(self.dir.path(), self.state.system_id).unwrap_or_else(|why| {
+            findings.push((Kind::Claimed, why));
+            Successors::default()
+        });
         if order.intent != Some(Intent::Copy) {
             let listeners = Listeners::find(&self.state, &self.certificates).await;
             findings.extend(listeners.majority());
@@ -179,7 +181,16 @@ impl Survivor {
         // The replay reports a repository that cannot be opened.
         let key_file = self.key_file.as_deref();
         let repository = Repository::of_state(&self.state, key_file).ok();
-        let inquiry = Inquiry { order, given: repository.as_ref(), key_file, known, data, announced_as: None };
+        let inquiry = Inquiry {
+            order,
+            given: repository.as_ref(),
+            key_file,
+            known,
+            suspects: &[],
+            history: Some(&self.state.history),
+            data,
+            announced_as: None,
+        };
         findings.extend(gather(&inquiry).await.findings);
         judge(order, findings)
     }
@@ -269,10 +280,11 @@ impl Survivor {
             gain.is_behind |= rest.is_behind;
             gain.problem = rest.until.map(|until| format!("WAL up to {until} was archived meanwhile")).or(rest.problem);
         }
-        let (standing, warnings) = match self.decide(order, Some(&new)).await {
+        let (standing, mut warnings) = match self.decide(order, Some(&new)).await {
             Ok(decided) => decided,
             Err(refusal) => return Ok(Err(refusal)),
         };
+        warnings.extend(ownership::start_as_owner(&data_dir));
         let url = &self.state.settings.archive_url;
         let new = new.succeeding(standing, url, url);
 
