@@ -97,7 +97,7 @@ impl Skipped {
     ) -> Result<(), RestoreError> {
         let (id, at) = (damaged.backup.id.clone(), damaged.backup.at);
         self.ids.push(id.clone());
-        let skipped = damaged.skipped.clone().unwrap_or_else(|| format!("backup {id} cannot be used: {damage}"));
+        let skipped = [damaged.skipped.as_slice(), &[format!("backup {id} cannot be used: {damage}")]].concat();
 
         let planning = async {
             let other = plan(&damaged.repository, request, None, &self.ids).await?;
@@ -107,7 +107,7 @@ impl Skipped {
         let mut other = match planning.await {
             Ok(Some(other)) => other,
             Err(RestoreError::Repository(error)) if error.is_unread() || matches!(error, RepositoryError::Key(_)) => {
-                damaged.skipped = Some(skipped);
+                damaged.skipped = skipped;
                 return Err(error.into());
             }
             // The next attempt may succeed.
@@ -117,7 +117,7 @@ impl Skipped {
         self.warnings
             .push(format!("backup {id} cannot be used, so an earlier one and its WAL take its place: {damage}"));
         other.warnings.extend(self.warnings.iter().cloned());
-        *damaged = Plan { skipped: Some(skipped), ..other };
+        *damaged = Plan { skipped, ..other };
         Ok(())
     }
 }

@@ -23,8 +23,8 @@ pub(crate) struct Plan {
     pub limit: Limit,
     /// All that are readable and were not skipped.
     pub backups: Vec<BackupManifest>,
-    /// Why the backup of the first plan cannot be used, if that was found out during its download.
-    pub skipped: Option<String>,
+    /// Why the backups of earlier plans cannot be used, as their downloads have shown.
+    pub skipped: Vec<String>,
     /// Why the result may be less than the user expects.
     pub warnings: Vec<String>,
 }
@@ -57,15 +57,15 @@ impl Plan {
         let repository = Repository::clone(&index.repository);
         let archive = Archive { needed_until: limit.lsn, ..index.wal().along(&history)? };
         let backups = index.backups.clone();
-        Ok(Self { repository, backup: backup.clone(), archive, history, limit, backups, skipped: None, warnings })
+        Ok(Self { repository, backup: backup.clone(), archive, history, limit, backups, skipped: Vec::new(), warnings })
     }
 
-    /// Adds the skipped backup to `error`, because the restore may succeed once either of the two faults is repaired.
+    /// Adds the skipped backups to `error`, because the restore may succeed once any of the faults is repaired.
     pub fn explain(&self, error: RestoreError) -> RestoreError {
-        match self.skipped.clone() {
-            Some(skipped) => RestoreError::NoSubstitute { skipped, why: with_causes(&error) },
-            None => error,
+        if self.skipped.is_empty() {
+            return error;
         }
+        RestoreError::NoSubstitute { skipped: self.skipped.join("; "), why: with_causes(&error) }
     }
 }
 

@@ -215,6 +215,23 @@ async fn damage_and_restore(cluster: &Cluster, note: Note, damages: &[Damage]) -
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_restore_names_the_damage_of_each_backup_that_it_has_tried() {
+    let cluster = cluster(false).await;
+    let all_files = || cluster.backups.iter().flat_map(|backup| backup.contents());
+    let mut names = Vec::new();
+    for backup in &cluster.backups {
+        let own = backup.contents().find(|file| all_files().filter(|other| other.digest == file.digest).count() == 1);
+        let name = own.unwrap().digest.to_string();
+        fs::write(cluster.stored(&format!("objects/{}/{name}.zst", &name[..2])), "rot").unwrap();
+        names.push(name);
+    }
+
+    let error = with_causes(&check(&cluster, Target::End).await.unwrap_err());
+
+    assert!(names.iter().all(|name| error.contains(name)), "{names:?}: {error}");
+}
+
 /// `PROPTEST_CASES` makes the run longer.
 #[test]
 fn what_the_index_promises_is_restored_and_no_loss_is_silent() {
