@@ -15,7 +15,7 @@ use understudy_rules::succession::{Evidence, Handover, Intent, Kind, Order, Verd
 use understudy_types::{SystemId, command_for};
 
 pub use self::error::SuccessionError;
-pub use self::evidence::{Findings, Gathered, Inquiry, gather};
+pub use self::evidence::{Findings, Gathered, Inquiry, gather, unknown_fate};
 use self::pause::Pause;
 pub(crate) use self::rivals::describe_rival;
 use crate::new_cluster::NewCluster;

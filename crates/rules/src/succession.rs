@@ -162,7 +162,7 @@ impl Order {
             // A server repeats its restore automatically, whereas a repeated command is a new order.
             Kind::Dismissed => self.way == Way::RestoreFrom && self.intent == Some(Intent::Replace),
             // A recovery uses its survivor up, and would make a second primary.
-            Kind::Replaced | Kind::Claimed | Kind::Guess if self.way == Way::Recover => {
+            Kind::Replaced | Kind::Claimed | Kind::Unreadable | Kind::Guess if self.way == Way::Recover => {
                 self.intent != Some(Intent::Copy)
             }
             // A restore can be repeated after its warning, but a promotion uses its standby up.

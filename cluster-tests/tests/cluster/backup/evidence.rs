@@ -5,14 +5,16 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use cluster_tests::cluster::WAIT_MAX;
+use cluster_tests::cluster::{Cluster, WAIT_MAX};
 use futures::{StreamExt, TryStreamExt, stream};
 use understudy_backup::repository::fate::{Outcome, Seen};
 use understudy_backup::repository::{Encryption, Repository};
 use understudy_types::{Lsn, SystemId, unix_ms};
 
+use super::archive::Archive;
 use super::fences::{one_node, shell, with_backup};
 use super::recovery::{elsewhere, understudy};
+use crate::membership::members::at;
 
 const OTHER: SystemId = SystemId::new(0xabc);
 const REPLACED: &str = "cluster 0000000000000abc has replaced this one";
@@ -46,10 +48,10 @@ const CASES: [(Evidence, &str, &str); 13] = [
     (Evidence::DismissedClaim, "0000000000000abc", "----"),
     (Evidence::PromotionAfterDemotion, CLAIMED, "wwxx"),
     (Evidence::Drill, "may accept writes, too: 0000000000000abc", "wwww"),
-    (Evidence::MovedArchive, "has moved its archive", "wwxw"),
+    (Evidence::MovedArchive, "has moved its archive", "wwxx"),
     (Evidence::UnarchivedWal, "that the new one lacks", "wwww"),
-    (Evidence::DamagedNote, UNKNOWN, "wxxw"),
-    (Evidence::UnreadableFate, UNKNOWN, "wxxw"),
+    (Evidence::DamagedNote, UNKNOWN, "wxxx"),
+    (Evidence::UnreadableFate, UNKNOWN, "wxxx"),
     (Evidence::CancelledDemotion, "the demotion was taken back", "wwx-"),
     (Evidence::NewerCluster, "the newer cluster 0000000000000abc", "wwxx"),
     (Evidence::HoleInWal, "is missing", "xxxw"),
@@ -190,4 +192,32 @@ async fn each_way_knows_each_kind_of_evidence() -> Result<()> {
     });
     stream::iter(checks).buffer_unordered(CONCURRENT_CASES).try_collect::<()>().await?;
     cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_needs_consent_while_the_mount_of_its_repository_is_missing() -> Result<()> {
+    for mode in ["archive_mode=on", "archive_mode=always"] {
+        let mut cluster = Cluster::start(&one_node()).await?;
+        cluster.wait_settled().await?;
+        at(&cluster, &["config", "set", mode]).await?;
+        let archive = Archive::begin(&cluster).await?;
+        at(&cluster, &["put", "first", "value"]).await?;
+        archive.wait_complete(&cluster).await?;
+        cluster.stop_node("n1").await?;
+
+        let survivor = cluster.dir().join("survivor").display().to_string();
+        for (change, flags, expected) in [
+            ("true", &[][..], (true, false)),
+            ("rm -r archive/*", &[], (false, true)),
+            ("true", &["--allow-data-loss"], (true, true)),
+            ("rm -r archive", &[], (false, true)),
+        ] {
+            let copy = format!("rm -rf survivor; cp -a '{}' survivor", cluster.data_dir("n1").display());
+            shell(&cluster, &format!("{copy}; {change}"))?;
+            let (is_made, said) = replace(&[&["recover", "--yes", "--data-dir", &survivor], flags].concat()).await;
+            ensure!((is_made, said.contains(UNKNOWN)) == expected, "{mode}, {change}, {flags:?}: {said}");
+        }
+        cluster.finish().await?;
+    }
+    Ok(())
 }

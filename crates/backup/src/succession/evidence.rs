@@ -1,5 +1,6 @@
 //! What is known about the old cluster. Every way to a new cluster asks [`gather`], which changes nothing.
 
+use std::fmt::Display;
 use std::path::Path;
 
 use understudy_rules::fate::{Standing, Successors};
@@ -89,7 +90,7 @@ pub async fn gather(inquiry: &Inquiry<'_>) -> Gathered {
     if let Some(notes) = &notes
         && let Err(error) = notes.deciding.impatiently(gathered.read_handover(inquiry, notes, &mut successors)).await
     {
-        gathered.findings.push(unknown(&error));
+        gathered.findings.push(unknown_fate(&error));
     }
 
     // Otherwise later commits are not wanted, or are known not to exist.
@@ -103,7 +104,11 @@ pub async fn gather(inquiry: &Inquiry<'_>) -> Gathered {
 
     if let (Some(notes), Some(given)) = (&notes, inquiry.given) {
         let departure = notes.seen.as_ref().and_then(|seen| seen.departure_from(given.url()));
-        gathered.findings.extend(departure.map(|why| (Kind::Outdated, why)));
+        // The survivor has missed the move, so it would also miss a claim in the new repository.
+        let hides_claims =
+            order.way == Way::Recover && notes.seen.as_ref().is_some_and(|seen| !seen.archive_url.is_empty());
+        let kind = if hides_claims { Kind::Unreadable } else { Kind::Outdated };
+        gathered.findings.extend(departure.map(|why| (kind, why)));
         if let Some((seen, data)) = notes.seen.as_ref().zip(data) {
             gathered.compare(order, seen, data);
         }
@@ -134,16 +139,17 @@ impl Inquiry<'_> {
 
 impl Gathered {
     fn or_unknown<T>(&mut self, read: Result<T, RepositoryError>) -> Option<T> {
-        self.findings.extend(read.as_ref().err().map(unknown));
+        self.findings.extend(read.as_ref().err().map(unknown_fate));
         read.ok()
     }
 
     async fn read_notes(&mut self, inquiry: &Inquiry<'_>) -> Option<Notes> {
         let given = inquiry.given?;
         let mut fate = self.or_unknown(given.impatiently(given.fate()).await)?;
-        // A claim counts even if no content can be read, as without the key.
+        // A claim counts even if no content can be read, as without the key. A recovery can do without that.
+        let is_recovery = inquiry.order.way == Way::Recover;
         let seen = match given.impatiently(given.last_seen(&fate)).await {
-            Err(error @ RepositoryError::Damaged { .. }) => {
+            Err(error) if is_recovery || matches!(error, RepositoryError::Damaged { .. }) => {
                 self.findings
                     .push((Kind::LastSeen, format!("it is not known when the old cluster was last seen: {error}")));
                 None
@@ -276,8 +282,9 @@ async fn further_backup(repository: &Repository, data: &NewCluster) -> Option<St
     Some(format!("backup {} has WAL up to {} that the new cluster lacks; a new restore has it", backup.id, backup.at))
 }
 
-fn unknown(error: &RepositoryError) -> (Kind, String) {
-    (Kind::Unreadable, format!("it is not known what has become of the old cluster: {error}"))
+/// The finding about a repository whose notes cannot be read.
+pub fn unknown_fate(why: &impl Display) -> (Kind, String) {
+    (Kind::Unreadable, format!("it is not known what has become of the old cluster: {why}"))
 }
 
 fn cancelled(time_ms: i64) -> Option<(Kind, String)> {

@@ -202,3 +202,13 @@ async fn a_claim_is_called_a_replacement_only_if_its_cluster_has_run() {
     assert!(status(None).await.contains("has replaced this one"));
     assert!(fixture.verdict(REPLACE).await.unwrap_err().contains("has replaced this one"));
 }
+
+#[tokio::test]
+async fn a_recovery_does_without_the_last_sign_of_life() {
+    let fixture = Fixture::new().await;
+    std::fs::create_dir_all(fixture.dir.path().join(format!("{OLD}/fate"))).unwrap();
+    std::fs::write(fixture.dir.path().join(format!("{OLD}/fate/1.seen")), "rotten").unwrap();
+
+    let warnings = fixture.verdict(Order { way: Way::Recover, ..REPLACE }).await.unwrap();
+    assert!(warnings.contains("not known when the old cluster was last seen"), "{warnings}");
+}

@@ -21,7 +21,7 @@ use understudy_backup::repository::{Repository, without_key};
 use understudy_backup::restore::{Leftovers, Reachable};
 use understudy_backup::salvage::intact::{Intact, open_log};
 use understudy_backup::seed::swap;
-use understudy_backup::succession::{Inquiry, SuccessionError, gather, judge};
+use understudy_backup::succession::{Inquiry, SuccessionError, gather, judge, unknown_fate};
 use understudy_engine::{Engine, EngineConfig, RejoinError, SystemClock};
 use understudy_net::tls::ServerTls;
 use understudy_rules::failover::tolerance::is_last_writer;
@@ -178,9 +178,9 @@ impl Survivor {
             findings.push((Kind::Outdated, why.to_owned()));
         }
 
-        // The replay reports a repository that cannot be opened.
         let key_file = self.key_file.as_deref();
-        let repository = Repository::of_state(&self.state, key_file).ok();
+        let opened = (!self.settings().archive_url.is_empty()).then(|| Repository::of_state(&self.state, key_file));
+        let repository = opened.and_then(|opened| opened.inspect_err(|error| findings.push(unknown_fate(error))).ok());
         let inquiry = Inquiry {
             order,
             given: repository.as_ref(),
@@ -192,6 +192,11 @@ impl Survivor {
             announced_as: None,
         };
         findings.extend(gather(&inquiry).await.findings);
+        if let Some(repository) = &repository
+            && archive::is_absent(repository, &self.state).await
+        {
+            findings.push(unknown_fate(&format!("{} has nothing of it; check the mount", repository.url())));
+        }
         judge(order, findings)
     }
 

@@ -50,7 +50,7 @@ fn each_way_intent_and_kind_of_evidence_has_its_verdict() {
         (Ended, 0, Some(Outdated), "--f --f -xx -pp", GO, GO),
         (Unasked, 0, Some(Guess), "--a --a -xx -xx", GO, GO),
         (Unasked, 0, Some(Outdated), "--a --a -xx -pp", GO, GO),
-        (Impossible, 0, Some(Unreadable), "--f --x -xx -pp", GO, "--f --x -pf -pp"),
+        (Impossible, 0, Some(Unreadable), "--f --x -xx -xx", GO, "--f --x -pf -xx"),
         (Unasked, 0, Some(Replaced), "--a --x -xx -xx", GO, "--f --x -pf -xx"),
         (Unasked, 0, Some(Claimed), "--a --a -xx -xx", GO, "--f --f -pf -xx"),
         (Unasked, 0, Some(Dismissed), "--a --x -pa -pp", GO, "--f --x -pf -pp"),

@@ -159,6 +159,19 @@ impl OldArchive {
     }
 }
 
+/// Whether the repository has nothing of the cluster, as below a missing mount.
+pub(super) async fn is_absent(repository: &Repository, state: &ClusterState) -> bool {
+    // With `archive_mode=always`, each member has its own archive.
+    let places = state.members.values().filter_map(|member| ArchivePlace::of(state, &member.name, None));
+    let of_members: Vec<_> = places.filter_map(|place| place.repository()?.ok()).collect();
+    for archive in std::iter::once(repository).chain(&of_members) {
+        if !matches!(archive.impatiently(archive.check_archive()).await, Err(RepositoryError::NoArchive { .. })) {
+            return false;
+        }
+    }
+    true
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
