@@ -4,7 +4,7 @@
 //! flow. Threads read its keys and those of the writes behind it, while other flows go on. Then the write is decided anew, with
 //! ordinary reads. So the threads only warm the caches, and neither their results nor their errors matter.
 //!
-//! A read from the kernel's page cache costs less than waking a thread, so nothing of this happens while lookups are fast.
+//! A read from the kernel's page cache costs less than waking a thread, so nothing of this happens while lookups are fast on average.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,25 +29,27 @@ const TURN_KEYS_MAX: usize = 8;
 const LARGE_JOB_KEYS: usize = 128;
 const LARGE_JOBS_MAX: usize = 2;
 
-const SLOW_LOOKUP: Duration = Duration::from_micros(150);
-/// A slow lookup counts as much as this many fast ones. Rarer ones may be due to preemption.
-const SLOW_WEIGHT: u32 = 32;
-const SLOW_SCORE: u32 = 3 * SLOW_WEIGHT;
+/// About what a miss costs: a hop to a thread and back, and a second decision.
+const MISS_COST: Duration = Duration::from_micros(100);
+/// A lookup counts for at most this time, because its thread may have been preempted.
+const LOOKUP_MAX: Duration = Duration::from_millis(2);
+/// The disk is slow once lookups have taken this much longer than misses would have.
+const EXCESS_MAX: Duration = Duration::from_millis(8);
 /// After this time, the sequencer tries the disk again.
 const SLOW_PERIOD: Duration = Duration::from_secs(1);
 
-/// Whether the recent lookups of the sequencer have waited for the disk.
+/// Whether the recent lookups of the sequencer have, on average, taken longer than a miss.
 #[derive(Debug, Default)]
 pub(crate) struct DiskLatency {
-    score: u32,
+    excess: Duration,
     slow_until: Option<Instant>,
 }
 
 impl DiskLatency {
     fn note(&mut self, began: Instant, ended: Instant) {
-        let is_slow = ended.saturating_duration_since(began) >= SLOW_LOOKUP;
-        self.score = if is_slow { SLOW_SCORE.min(self.score + SLOW_WEIGHT) } else { self.score.saturating_sub(1) };
-        self.slow_until = (self.score == SLOW_SCORE).then(|| ended + SLOW_PERIOD);
+        let taken = ended.saturating_duration_since(began).min(LOOKUP_MAX);
+        self.excess = (self.excess + taken).saturating_sub(MISS_COST).min(EXCESS_MAX);
+        self.slow_until = (self.excess == EXCESS_MAX).then(|| ended + SLOW_PERIOD);
     }
 }
 
@@ -238,15 +240,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rare_slow_lookups_do_not_make_a_disk_slow() {
-        for (one_in, expected) in [(1, true), (20, true), (40, false)] {
+    fn a_disk_is_slow_if_lookups_take_longer_than_misses_on_average() {
+        for (what, slow_us, one_in, expected) in [
+            ("a cold disk", 500, 1, true),
+            ("a cold disk with many cached keys", 500, 4, true),
+            ("a throttled disk with most keys cached", 20_000, 16, true),
+            ("a local disk with most keys in the page cache", 200, 4, false),
+            ("a few evicted pages", 500, 10, false),
+            ("rare pauses, as on a busy processor", 20_000, 30, false),
+        ] {
             let mut latency = DiskLatency::default();
             let now = Instant::now();
-            let is_slow = (0..1_000).any(|lookup| {
-                latency.note(now, now + SLOW_LOOKUP * u32::from(lookup % one_in == 0));
+            let is_slow = (0..10_000).any(|lookup| {
+                latency.note(now, now + Duration::from_micros(if lookup % one_in == 0 { slow_us } else { 20 }));
                 latency.slow_until.is_some()
             });
-            assert_eq!(is_slow, expected, "one in {one_in}");
+            assert_eq!(is_slow, expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn one_lookup_renews_or_ends_a_slow_period() {
+        let mut latency = DiskLatency { excess: EXCESS_MAX, slow_until: None };
+        let now = Instant::now();
+        for (taken, expected) in [(MISS_COST * 5, true), (MISS_COST / 5, false)] {
+            latency.note(now, now + taken);
+            assert_eq!(latency.slow_until.is_some(), expected, "{taken:?}");
         }
     }
 

@@ -31,7 +31,7 @@ impl ColdDisk {
         }
 
         if std::thread::current().name() == Some("sequencer") {
-            self.clock.advance_monotonic(Duration::from_millis(1));
+            self.clock.advance_monotonic(Duration::from_millis(2));
             self.by_sequencer.send_modify(|reads| *reads += 1);
         } else {
             self.ahead.send_modify(|reads| *reads += 1);
@@ -68,8 +68,8 @@ async fn open() -> (Engine, Arc<ColdDisk>) {
     engine.allow_metadata();
     follow_flush(&engine);
 
-    lsns(engine.submit(["cold a", "cold b", "cold c"].map(|key| write(JOB, key, 1)))).await;
-    assert_eq!(disk.by_sequencer.send_replace(0), 3);
+    lsns(engine.submit(["cold a", "cold b", "cold c", "cold d", "cold e"].map(|key| write(JOB, key, 1)))).await;
+    assert_eq!(disk.by_sequencer.send_replace(0), 5);
     (engine, disk)
 }
 
