@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use nix::sys::resource::{UsageWho, getrusage};
 use rustix::time::{ClockId, clock_gettime};
 pub use understudy_types::Clock;
 
@@ -39,5 +40,9 @@ impl Clock for SystemClock {
         let now = clock_gettime(ClockId::Boottime);
         let seconds = u64::try_from(now.tv_sec).unwrap_or_default();
         Duration::new(seconds, u32::try_from(now.tv_nsec).unwrap_or_default())
+    }
+
+    fn sleeps(&self) -> Option<u64> {
+        u64::try_from(getrusage(UsageWho::RUSAGE_THREAD).ok()?.voluntary_context_switches()).ok()
     }
 }

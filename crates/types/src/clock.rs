@@ -13,4 +13,9 @@ pub trait Clock: Send + Sync + 'static {
     /// Time since the machine started, including the time it was suspended. It decides whether the primary is still
     /// confirmed: after a suspension the confirmation has expired.
     fn boot_time(&self) -> Duration;
+
+    /// How often the calling thread has slept, for example in a read from a disk. A clock that invents its time does not know.
+    fn sleeps(&self) -> Option<u64> {
+        None
+    }
 }

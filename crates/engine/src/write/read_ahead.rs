@@ -15,7 +15,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use understudy_rules::writes::Flow;
 use understudy_store::{Scan, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue};
-use understudy_types::Lsn;
+use understudy_types::{Clock, Lsn};
 
 use crate::session::Session;
 use crate::shared::Shared;
@@ -31,14 +31,14 @@ const LARGE_JOBS_MAX: usize = 2;
 
 /// About what a miss costs: a hop to a thread and back, and a second decision.
 const MISS_COST: Duration = Duration::from_micros(100);
-/// A lookup counts for at most this time, because its thread may have been preempted.
+/// A lookup counts for at most this time, because its thread may also have waited for a lock or a processor.
 const LOOKUP_MAX: Duration = Duration::from_millis(2);
 /// The disk is slow once lookups have taken this much longer than misses would have.
 const EXCESS_MAX: Duration = Duration::from_millis(8);
 /// After this time, the sequencer tries the disk again.
 const SLOW_PERIOD: Duration = Duration::from_secs(1);
 
-/// Whether the recent lookups of the sequencer have, on average, taken longer than a miss.
+/// Whether the recent lookups of the sequencer have, on average, waited longer than a miss takes.
 #[derive(Debug, Default)]
 pub(crate) struct DiskLatency {
     excess: Duration,
@@ -46,9 +46,20 @@ pub(crate) struct DiskLatency {
 }
 
 impl DiskLatency {
-    fn note(&mut self, began: Instant, ended: Instant) {
-        let taken = ended.saturating_duration_since(began).min(LOOKUP_MAX);
-        self.excess = (self.excess + taken).saturating_sub(MISS_COST).min(EXCESS_MAX);
+    /// A lookup that has not slept has not waited for the disk. If it was slow, the processor is busy, and more threads do not help.
+    fn measure<T>(&mut self, clock: &dyn Clock, began: Instant, look_up: impl FnOnce() -> T) -> T {
+        // Asking is a system call, so that begins only after a slow lookup.
+        let sleeps = if self.excess.is_zero() { None } else { clock.sleeps() };
+        let found = look_up();
+
+        let ended = clock.monotonic();
+        let has_slept = sleeps.is_none() || sleeps != clock.sleeps();
+        self.note(if has_slept { ended.saturating_duration_since(began) } else { Duration::ZERO }, ended);
+        found
+    }
+
+    fn note(&mut self, waited: Duration, ended: Instant) {
+        self.excess = (self.excess + waited.min(LOOKUP_MAX)).saturating_sub(MISS_COST).min(EXCESS_MAX);
         self.slow_until = (self.excess == EXCESS_MAX).then(|| ended + SLOW_PERIOD);
     }
 }
@@ -86,9 +97,7 @@ impl<'a> Lookups<'a> {
                 return read(&mut **cached).inspect_err(|_| self.has_missed = true);
             }
         }
-        let found = read(&mut *self.disk);
-        self.latency.note(began, shared.clock.monotonic());
-        found
+        self.latency.measure(&*shared.clock, began, || read(&mut *self.disk))
     }
 }
 
@@ -238,6 +247,7 @@ impl Drop for Readers {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::SystemClock;
 
     #[test]
     fn a_disk_is_slow_if_lookups_take_longer_than_misses_on_average() {
@@ -247,15 +257,31 @@ mod tests {
             ("a throttled disk with most keys cached", 20_000, 16, true),
             ("a local disk with most keys in the page cache", 200, 4, false),
             ("a few evicted pages", 500, 10, false),
-            ("rare pauses, as on a busy processor", 20_000, 30, false),
+            ("rare waits for a lock", 20_000, 30, false),
         ] {
             let mut latency = DiskLatency::default();
             let now = Instant::now();
             let is_slow = (0..10_000).any(|lookup| {
-                latency.note(now, now + Duration::from_micros(if lookup % one_in == 0 { slow_us } else { 20 }));
+                latency.note(Duration::from_micros(if lookup % one_in == 0 { slow_us } else { 0 }), now);
                 latency.slow_until.is_some()
             });
             assert_eq!(is_slow, expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn only_lookups_that_sleep_make_a_disk_slow() {
+        for sleeps in [false, true] {
+            let mut latency = DiskLatency::default();
+            let is_slow = (0..100).any(|_| {
+                latency.measure(&SystemClock, Instant::now() - LOOKUP_MAX, || {
+                    if sleeps {
+                        Condvar::new().wait_for(&mut Mutex::new(()).lock(), LOOKUP_MAX);
+                    }
+                });
+                latency.slow_until.is_some()
+            });
+            assert_eq!(is_slow, sleeps);
         }
     }
 
@@ -264,7 +290,7 @@ mod tests {
         let mut latency = DiskLatency { excess: EXCESS_MAX, slow_until: None };
         let now = Instant::now();
         for (taken, expected) in [(MISS_COST * 5, true), (MISS_COST / 5, false)] {
-            latency.note(now, now + taken);
+            latency.note(taken, now);
             assert_eq!(latency.slow_until.is_some(), expected, "{taken:?}");
         }
     }
