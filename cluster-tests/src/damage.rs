@@ -74,11 +74,15 @@ impl PassingFault {
         Ok(Self { dir: dir.to_owned(), opened: fs::File::open(dir)?, files })
     }
 
-    /// Does nothing if the node has replaced the files, because the old ones would be a new fault.
-    pub fn take_away(self) -> Result<()> {
+    pub fn is_replaced(&self) -> Result<bool> {
         let inode = self.opened.metadata()?.ino();
         let is_same_dir = self.dir.metadata().is_ok_and(|now| now.ino() == inode);
-        if is_same_dir && self.files.iter().all(|file| fs::read(&file.path).ok() == file.after) {
+        Ok(!is_same_dir || self.files.iter().any(|file| fs::read(&file.path).ok() != file.after))
+    }
+
+    /// Does nothing if the node has replaced the files, because the old ones would be a new fault.
+    pub fn take_away(self) -> Result<()> {
+        if !self.is_replaced()? {
             self.files.iter().try_for_each(|file| fs::write(&file.path, &file.before))?;
         }
         Ok(())

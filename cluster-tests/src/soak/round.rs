@@ -67,8 +67,8 @@ pub struct Round<'a> {
     last_restart_check: Instant,
     /// Nodes that may exit by themselves, because their disks failed after the cluster was last settled.
     may_exit: BTreeSet<String>,
-    /// The node that is being replaced or reverted, moves or joins. It need not work.
-    newcomer: Option<String>,
+    /// The nodes that are being replaced or reverted, fetch their data again, move or join. They need not work.
+    newcomers: Vec<String>,
     /// A node that leaves the cluster, or comes and goes. It gets no faults, and is not restarted.
     leaving: Option<String>,
     /// Automatic failover is off.
@@ -101,7 +101,7 @@ impl<'a> Round<'a> {
             last_change,
             last_restart_check,
             may_exit,
-            newcomer: None,
+            newcomers: Vec::new(),
             leaving: None,
             is_paused: false,
             is_promised: false,
@@ -177,7 +177,7 @@ impl<'a> Round<'a> {
                 self.report.count("join");
                 self.scenario.cluster.start_node(&name)?;
                 println!("{}  {name} joins", self.time_of_day());
-                self.newcomer = Some(name);
+                self.newcomers = vec![name];
             }
             self.begin_fault().await?;
             if self.random.pick(&[true, false, false, false]) {
@@ -324,7 +324,7 @@ impl<'a> Round<'a> {
             let view = self.scenario.cluster.view().await;
             if view.settled(&names, self.plan.options.listed).is_some() {
                 self.may_exit.clear();
-                self.newcomer = None;
+                self.newcomers.clear();
                 return Ok(());
             }
             ensure!(
@@ -387,7 +387,7 @@ impl<'a> Round<'a> {
     }
 
     async fn must_accept_writes(&self) -> bool {
-        let mut broken = Broken { nodes: self.newcomer.iter().cloned().collect(), ..Broken::default() };
+        let mut broken = Broken { nodes: self.newcomers.iter().cloned().collect(), ..Broken::default() };
         broken.nodes.extend(self.restarts.unfinished(self.plan.bound, Instant::now()));
         broken.nodes.extend(self.flapping.iter().map(|flapping| flapping.name.clone()));
         for active in &self.active {

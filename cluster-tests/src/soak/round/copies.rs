@@ -39,7 +39,7 @@ impl Round<'_> {
     pub(super) async fn use_a_snapshot(&mut self) -> Result<()> {
         let names = self.scenario.cluster.expected();
         let name = self.random.pick(&names.iter().collect::<Vec<_>>());
-        self.newcomer = Some(name.clone());
+        self.newcomers = vec![name.clone()];
         self.kill(name).await?;
         self.scenario.cluster.take_snapshot(name)?;
         self.scenario.cluster.start_node(name)?;
@@ -55,7 +55,7 @@ impl Round<'_> {
         if self.random.pick(&[true, false]) {
             println!("{}  {name} goes back to its snapshot", self.time_of_day());
             self.report.count("revert");
-            self.newcomer = Some(name.clone());
+            self.newcomers = vec![name.clone()];
             self.kill(name).await?;
             self.scenario.cluster.revert(name)?;
             self.scenario.cluster.start_node(name)?;
@@ -82,7 +82,7 @@ impl Round<'_> {
         let percent = self.random.below(100);
         let delay = Duration::from_millis(self.random.pick(&DELAYS_MS));
 
-        self.newcomer = Some(name.clone());
+        self.newcomers = vec![name.clone()];
         self.kill(&name).await?;
         if let Some(path) = files_by_kind(self.scenario.cluster.data_dir(&name))?.get(kind)
             && harm.inflict(path, percent)?
@@ -115,7 +115,7 @@ impl Round<'_> {
             self.kill(name).await?;
             let path = self.scenario.cluster.data_dir(name).join(hidden);
             if path.exists() {
-                faults.push(PassingFault::inflict(Harm::Deleted, &path)?);
+                faults.push((name, PassingFault::inflict(Harm::Deleted, &path)?));
             }
         }
         self.scenario.cluster.excuse_lost_seals();
@@ -125,7 +125,13 @@ impl Round<'_> {
         for name in &victims {
             self.kill(name).await?;
         }
-        faults.into_iter().try_for_each(PassingFault::take_away)?;
+        for (name, fault) in faults {
+            // Beside a healthy primary, the node has not waited for its files. It can confirm commits only after it has caught up.
+            if fault.is_replaced()? {
+                self.newcomers.push(name.clone());
+            }
+            fault.take_away()?;
+        }
         victims.iter().try_for_each(|name| self.scenario.cluster.start_node(name))?;
         self.settle().await
     }

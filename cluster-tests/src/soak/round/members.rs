@@ -60,7 +60,7 @@ impl Round<'_> {
             self.remove_old_wal().await?;
             moment = Moment::DuringSeed;
         }
-        self.newcomer = Some(name.clone());
+        self.newcomers = vec![name.clone()];
         match change {
             0 => self.move_member(name).await?,
             1 => self.replace_member(name, moment).await?,
