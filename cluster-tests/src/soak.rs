@@ -11,7 +11,7 @@
 //! | [`alive`] | decides whether the cluster must accept writes during the current faults (INV-ALIVE) |
 //! | [`operator`] | changes settings, moves the primary and restarts servers meanwhile |
 //! | [`disks`] | disks that can be filled and frozen |
-//! | [`round`] | one round, from the start of the cluster to the final checks |
+//! | [`mod@round`] | one round, from the start of the cluster to the final checks |
 //!
 //! Clients and checks are the same as in the other cluster tests ([`crate::scenario`]). The seed determines the faults
 //! but not the scheduling of the processes: a failure may need several runs with the same seed to appear again.

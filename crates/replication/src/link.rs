@@ -1,6 +1,6 @@
 //! Runs a [`WalReceiver`]: carries out its actions on the connection and on the standby's WAL, and reports the results.
 //!
-//! Used by [`crate::follow`] and [`crate::fetch`]. All futures are stored in the [`Link`], so the caller can drop a
+//! Used by [`mod@crate::follow`] and [`mod@crate::fetch`]. All futures are stored in the [`Link`], so the caller can drop a
 //! step at any point without losing anything. Acknowledgements have priority over received messages, because commits on
 //! the primary wait for them.
 

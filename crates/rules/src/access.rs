@@ -1,7 +1,7 @@
 //! Who may do what: users, roles and host rules.
 //!
 //! [`Access`] is part of the cluster state, so witnesses know it, an operator can log in while there is no primary, and a reader of
-//! the WAL sees no hash. A front describes what a request has proved as a [`Caller`], and [`check`] decides (INV-ACCESS). Hashes
+//! the WAL sees no hash. A front describes what a request has proved as a [`Caller`], and [`check()`] decides (INV-ACCESS). Hashes
 //! and signatures are computed elsewhere.
 //!
 //! | module | what it decides |
@@ -137,7 +137,7 @@ impl Access {
         if self.host_rules.is_empty() { default_host_rules() } else { &self.host_rules }
     }
 
-    /// The default level of the user that `caller` names; `None` if it has none, or access control is off. [`check`]
+    /// The default level of the user that `caller` names; `None` if it has none, or access control is off. [`check()`]
     /// decides whether the caller is this user.
     pub fn default_durability(&self, caller: &Caller) -> Option<DurabilityLevel> {
         let (true, Caller::Client(credentials)) = (self.enabled, caller) else { return None };

@@ -1,6 +1,6 @@
 //! The configuration of a server process.
 //!
-//! [`load`] merges the defaults, the configuration file, the environment and the flags, using one table of settings
+//! [`load()`] merges the defaults, the configuration file, the environment and the flags, using one table of settings
 //! ([`SERVER_SETTINGS`]); the settings of the cluster have a table of their own in [`understudy_rules::settings`]. The
 //! server loads its configuration before it touches the data directory, so an invalid setting never leaves a
 //! half-started node. The cluster settings in this configuration are used only when a new cluster is created; after

@@ -3,7 +3,7 @@
 //! A [`Checkpoint`] is kept for some time after its stream has ended, so that a node can continue after an interruption.
 //!
 //! A stream ends at once, together with the work on its checkpoint, when the seeded node disconnects or connects again,
-//! when this node shuts down, and when its engine stops ([`Engine::shutdown_requested`]). A seed therefore never
+//! when this node shuts down, and when its engine stops (`Engine::shutdown_requested`). A seed therefore never
 //! prevents this node from replacing its own store.
 //!
 //! There are at most [`SeedSenderSettings::seeds_max`] streams at a time, each of which also occupies a slot of

@@ -111,7 +111,7 @@ impl Setting {
         self.get(&Settings::of_new_cluster())
     }
 
-    /// Parses and changes this setting. On an error nothing is changed. [`check`] finds conflicts with other settings.
+    /// Parses and changes this setting. On an error nothing is changed. `check` finds conflicts with other settings.
     pub fn set(&self, settings: &mut Settings, text: &str) -> Result<(), SettingError> {
         let refused =
             || SettingError::Refused { name: self.name.to_owned(), text: shown(text), expected: self.expected() };

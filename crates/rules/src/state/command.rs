@@ -1,13 +1,13 @@
 //! Commands: how the cluster state changes.
 //!
-//! A command is an entry of the Raft log. [`apply`] runs in the Raft state machine of every node. It never fails: a
+//! A command is an entry of the Raft log. [`apply()`] runs in the Raft state machine of every node. It never fails: a
 //! command that does not fit the state is rejected with a reason and changes nothing. Most commands carry the
 //! generation that they were planned against, so that a stale or repeated command is rejected.
 //!
 //! ReplaceMember and RemoveMember cancel an earlier removal until DropMember was applied.
 //!
-//! The proposer checks more than [`apply`] can, because the state does not show which nodes have sealed and which WAL
-//! they have. The checks in [`apply`] prevent two correct proposers from contradicting each other, and keep the state
+//! The proposer checks more than [`apply()`] can, because the state does not show which nodes have sealed and which WAL
+//! they have. The checks in [`apply()`] prevent two correct proposers from contradicting each other, and keep the state
 //! consistent.
 //!
 //! | command | applied only |
@@ -40,7 +40,7 @@
 //!
 //! Members may run different programs. An older one cannot decode a new command and rejects a new setting, so both are
 //! proposed only when the cluster version allows it ([`Command::check_version`]). For the same reason, a change of how
-//! [`apply`] treats an existing command must depend on [`crate::state::ClusterState::version`].
+//! [`apply()`] treats an existing command must depend on [`crate::state::ClusterState::version`].
 
 mod apply;
 mod members;

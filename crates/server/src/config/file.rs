@@ -1,7 +1,7 @@
 //! Reads the configuration file: TOML, with the server settings at the top level and the settings of a new cluster
 //! under `[cluster]`.
 //!
-//! Values are returned as text with their line numbers; [`super::load`] parses them. Unknown keys are errors that
+//! Values are returned as text with their line numbers; [`super::load()`] parses them. Unknown keys are errors that
 //! suggest the most similar setting. All errors are collected.
 
 use std::collections::BTreeMap;
