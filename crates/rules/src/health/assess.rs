@@ -26,9 +26,10 @@ use crate::state::{ClusterState, majority};
 /// How long a node that has started or returned may need until all others are connected to it, in milliseconds.
 /// Raised to [`exchange_ms_max`].
 const SETTLING_MS: u64 = 2_000;
-/// The time to connect for a node that has had its whole time in vain, and returns once more. It does not follow `primary_timeout`:
-/// if it is too short, the cost is one failover without loss, while writes have stood still anyway.
-const RETURN_MS_MIN: u64 = 1_000;
+/// The time to connect for a node that has had its whole time in vain, and returns once more. A node with a smaller rest keeps that
+/// rest, or short visits would never use it up. Neither follows `primary_timeout`: if the time is too short, the cost is one failover
+/// without loss, while writes have stood still anyway.
+const RETURN_MS: u64 = 1_000;
 /// A node is cut off after this time without a confirmed primary, or after `primary_timeout` if that is longer. A failover takes less.
 const CUT_OFF_MS_MIN: u64 = 5_000;
 
@@ -217,15 +218,15 @@ impl Assessment {
         let is_same_lack = self.primary_lacks_standbys(state) && next.primary_lacks_standbys(state);
         let time_left = |(node, health): (&NodeId, &Health)| {
             let left_ms = self.connect_ms_left.get(node).copied().unwrap_or(0);
-            let left_ms = if !has_same_rules || !self.nodes.contains_key(node) {
-                connect_ms(timeout_ms)
-            } else if !next.is_unready(*node, health) {
-                left_ms.saturating_sub(now_ms.saturating_sub(self.assessed_at_ms))
-            } else if is_same_lack {
-                // A node that comes and goes gets its time once in each lack, or it would hide the lack.
-                left_ms.max(RETURN_MS_MIN)
-            } else {
-                connect_ms(timeout_ms)
+            // The visits of a node that comes and goes add up, however short they are, or it would hide the lack.
+            let has_tried = is_same_lack || next.starves(*node);
+            let is_unready = next.is_unready(*node, health);
+            let left_ms = match () {
+                () if !has_same_rules || !self.nodes.contains_key(node) => connect_ms(timeout_ms),
+                () if is_unready && !has_tried => connect_ms(timeout_ms),
+                () if is_unready && left_ms == 0 => RETURN_MS,
+                () if is_unready || !health.is_responsive => left_ms,
+                () => left_ms.saturating_sub(now_ms.saturating_sub(self.assessed_at_ms)),
             };
             (left_ms > 0).then_some((*node, left_ms))
         };

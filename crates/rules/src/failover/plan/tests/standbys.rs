@@ -108,14 +108,19 @@ fn a_primary_has_time_to_follow_new_rules_for_the_sync_list() {
 
 /// The assessments of a minute, one for each second, in which `at` gives the world.
 fn minute(at: impl Fn(u64) -> World) -> Vec<Assessment> {
+    minute_in_steps(1_000, at)
+}
+
+/// `at` gets the number of the step.
+fn minute_in_steps(step_ms: u64, at: impl Fn(u64) -> World) -> Vec<Assessment> {
     let mut nodes = Assessment::default();
-    let step = |second| {
-        let mut world = at(second);
-        world.seen.nodes.values_mut().for_each(|seen| seen.heard_at_ms += second * 1_000 + 10);
-        nodes = nodes.next(&Arc::new(world.state), &world.seen, NOW_MS + second * 1_000);
+    let step = |number| {
+        let mut world = at(number);
+        world.seen.nodes.values_mut().for_each(|seen| seen.heard_at_ms += number * step_ms + 10);
+        nodes = nodes.next(&Arc::new(world.state), &world.seen, NOW_MS + number * step_ms);
         nodes.clone()
     };
-    (0..60).map(step).collect()
+    (0..60_000 / step_ms).map(step).collect()
 }
 
 /// Both standbys have a stream, and lack one record.
@@ -149,6 +154,50 @@ fn a_standby_that_comes_and_goes_gets_its_time_once_in_each_lack() {
 
     let without_lack = |second| flaps(second).report(1, |n1| n1.health.without_standbys = None);
     assert!(!minute(without_lack).iter().any(|nodes| nodes.is_ready_standby(id(2))));
+}
+
+#[test]
+fn the_visits_of_a_standby_add_up_however_short_they_are() {
+    let state = waiting_for_standbys().state;
+    let elects =
+        |nodes: &Assessment| matches!(plan(&state, nodes, NOW_MS, 0).command, Some(Command::BeginElection { .. }));
+    let killed: fn(&mut Observed, u64) = |n2, _| n2.refused = true;
+    let cut_off: fn(&mut Observed, u64) = |n2, away_ms| n2.heard_at_ms -= away_ms;
+
+    for (how, leave) in [("killed", killed), ("cut off", cut_off)] {
+        for visit in 1..=20 {
+            // In tenths of a second.
+            let flaps = |step: u64| match (step % (visit + 15)).checked_sub(visit) {
+                Some(away) => waiting_for_standbys().seen(2, |n2| leave(n2, (away + 1) * 100)),
+                None => waiting_for_standbys(),
+            };
+            let nodes = minute_in_steps(100, flaps);
+            let election = nodes.iter().position(elects).unwrap_or_else(|| panic!("{how} after {visit} steps"));
+            let responds = |nodes: &&Assessment| nodes.of(id(2)).unwrap().is_responsive;
+            assert_eq!(nodes[1..=election].iter().filter(responds).count(), 30, "{how} after {visit} steps");
+        }
+    }
+}
+
+#[test]
+fn a_standby_that_has_used_up_its_time_gets_a_second_when_it_returns() {
+    let nodes = minute_in_steps(100, |step| waiting_for_standbys().seen(2, |n2| n2.refused = step == 100));
+    let unready: Vec<usize> = (30..600).filter(|step| !nodes[*step].is_ready_standby(id(2))).collect();
+    assert_eq!(unready, Vec::from_iter(100..110));
+}
+
+#[test]
+fn a_standby_that_starves_uses_up_its_time_before_the_primary_reports_the_lack() {
+    let ready_at = |at: fn(u64) -> World| {
+        let flaps = |second| {
+            let world = at(second).report(1, |n1| n1.health.without_standbys = None);
+            world.report(2, |n2| n2.stream_state = StreamState::Startup).seen(2, |n2| n2.refused = second % 2 == 0)
+        };
+        let nodes = minute(flaps);
+        (0..60).filter(|second| nodes[*second].is_ready_standby(id(2))).take(2).collect::<Vec<_>>()
+    };
+    assert_eq!(ready_at(|_| behind(Some(0))), [9, 11]);
+    assert!(ready_at(|second| behind(Some(second))).is_empty(), "it receives WAL, and has all its time at each return");
 }
 
 #[test]
