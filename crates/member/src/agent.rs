@@ -16,6 +16,7 @@
 
 mod act;
 mod archive;
+mod conditions;
 mod data;
 mod done;
 mod election_trace;
@@ -46,7 +47,6 @@ use understudy_engine::Engine;
 use understudy_raft::Leadership;
 use understudy_rules::failover::plan::is_fit_to_lead;
 use understudy_rules::failover::reconcile::reconcile;
-use understudy_rules::fate::Fence;
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{FetchOrder, PassedOver, StreamState};
 use understudy_rules::health::silence::{CHECK_MS, SilenceWatch, is_idle};
@@ -66,6 +66,7 @@ pub(crate) use data::close;
 
 use act::Pledges;
 use archive::Archiving;
+use conditions::Conditions;
 use data::{DataOpener, Storage};
 use election_trace::ElectionTrace;
 use lead::Leader;
@@ -104,8 +105,6 @@ struct Orders {
     fetch: Option<FetchOrder>,
     /// Set when another node reports that this node is no longer a member: the reason.
     removed: Option<String>,
-    /// As of the last step.
-    fence: Option<Fence>,
 }
 
 pub struct Agent {
@@ -115,6 +114,8 @@ pub struct Agent {
     // What the node knows.
     cluster: Arc<ClusterState>,
     orders: Orders,
+    /// As of the beginning of the last step.
+    conditions: Conditions,
     table: Table,
     progress: Progress,
     silence: SilenceWatch,
@@ -155,7 +156,8 @@ impl Agent {
             tasks: Tasks::new(),
             cluster: Arc::new(node.control.state().get().state.clone()),
             leader: leadership.is_leader.then(Leader::new),
-            orders: Orders { leadership, phase_since: Instant::now(), fetch: None, removed: None, fence: None },
+            orders: Orders { leadership, phase_since: Instant::now(), fetch: None, removed: None },
+            conditions: Conditions::default(),
             passed_over: None,
             table: Table::new(),
             progress: Progress::default(),
@@ -245,9 +247,7 @@ impl Agent {
     }
 
     async fn step(&mut self) {
-        // In this order, because the first read of the repository ends its fence after it has found a successor.
-        let own_fence = self.node.mesh.fate.own_fence.get();
-        self.orders.fence = Fence::of(&self.cluster, &self.node.mesh.fate.successors()).or(own_fence);
+        self.conditions = Conditions::read(&self.node, &self.cluster);
         if !self.storage.takes_part() {
             // Without data a node plans no elections. A new cluster has nothing to plan yet.
             self.node.control.set_fit_to_lead(self.node.is_new && !self.publisher.has_published());
@@ -261,9 +261,9 @@ impl Agent {
         let engine = engine.as_ref();
         self.progress.check(engine, self.orders.leadership.last_applied, &self.health, self.table.now_ms());
         if let Some(engine) = engine {
-            engine.set_space(self.node.space.get());
+            engine.set_space(self.conditions.space);
             // Before this step opens a timeline.
-            engine.set_fenced(self.orders.fence.is_some());
+            engine.set_fenced(self.conditions.fence.is_some());
             // Before this step lets the engine receive WAL.
             engine.set_apply_delay(self.apply_delay());
             if let Some(shown) = self.storage.shown() {

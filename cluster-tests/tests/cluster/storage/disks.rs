@@ -99,6 +99,27 @@ async fn writes_resume_when_equally_full_disks_have_space_again() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
+async fn the_first_write_after_a_change_of_space_gets_what_the_status_says() -> Result<()> {
+    let (disks, options) = Disks::mount(Options { names: vec!["n1".to_owned()], ..Options::default() })?;
+    let cluster = Cluster::start(&options).await?;
+    let client = cluster.client("n1", ANSWER_TIMEOUT);
+    let write = async || client.commit(put_request(random_request_id(), b"key", b"value")).await;
+    let is_full = |view: &View| view.primary()?.not_writable_reason.contains("writes need").then_some(());
+    for _ in 0..10 {
+        disks.fill_all(HELD_BYTES / 2)?;
+        cluster.wait_for("a full disk", WAIT_MAX, is_full).await?;
+        let answer = write().await;
+        ensure!(answer.as_ref().err().and_then(refusal).is_some_and(|it| it.reason == Reason::NoSpace), "{answer:?}");
+
+        disks.give_back_all()?;
+        cluster.wait_for("space", WAIT_MAX, |view| view.primary()?.writable.then_some(())).await?;
+        write().await.context("the status says that the primary is writable")?;
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn deleting_keys_frees_three_full_disks() -> Result<()> {
     // INV-WAY-OUT. The deletion needs both standbys.
     let mut options = Options { segment_size: Some(MIB), ..Options::default() }.sync("ANY 2 (*)", "required");

@@ -69,14 +69,14 @@ impl Agent {
     pub(super) fn disk_refuses_wal(&self) -> bool {
         let timeout_ms = self.cluster.settings.primary_timeout_ms;
         hangs(self.progress.flush.stuck_ms(), timeout_ms)
-            || (self.node.space.get().refuses_wal && !self.follows_full_primary())
+            || (self.conditions.space.refuses_wal && !self.follows_full_primary())
     }
 
     fn follows_full_primary(&self) -> bool {
         let primary = self.cluster.primary().and_then(|entry| self.health.running(entry.node));
         let Some((primary, wal)) = primary.zip(self.storage.engine().map(Engine::wal)) else { return false };
         let lag_bytes = primary.report.wal.end.lsn.saturating_since(wal.end().lsn);
-        self.node.space.get().follows_full_primary(&primary.report.health.space, lag_bytes, wal.segment_size())
+        self.conditions.space.follows_full_primary(&primary.report.health.space, lag_bytes, wal.segment_size())
     }
 
     /// The input of [`understudy_rules::failover::reconcile::reconcile`].
@@ -204,7 +204,7 @@ impl Agent {
                 stays_out: self.out_of_service().or_else(|| self.repair.postponed.clone()),
                 failed_to_open: self.attempts.failed_to_open,
                 could_not_fetch: self.attempts.could_not_fetch,
-                space: self.node.space.get(),
+                space: self.conditions.space,
                 flush_stuck_ms: self.progress.flush.stuck_ms(),
                 apply_stuck_ms: engine.map_or(0, |engine| millis(engine.applier_stalled_for())),
                 raft_stuck_ms: self.progress.raft.stuck_ms(),
@@ -222,7 +222,7 @@ impl Agent {
             is_relayed: self.role.standby().is_some_and(|standby| standby.relay.is_some()),
             seed: self.repair.progress(),
             facts: crate::facts::own(&self.node, &self.cluster, engine, receiver),
-            successors: self.node.mesh.fate.successors(),
+            successors: self.conditions.successors.clone(),
             is_stopping: self.node.stop_order.get().is_some(),
             passed_over: self.passed_over.clone(),
         }
@@ -242,7 +242,7 @@ impl Agent {
     }
 
     fn why_removed(&self) -> Option<String> {
-        let fence = self.orders.fence.as_ref().filter(|fence| fence.ends_membership());
+        let fence = self.conditions.fence.as_ref().filter(|fence| fence.ends_membership());
         fence.map(|fence| fence.describe(self.cluster.system_id)).or_else(|| self.orders.removed.clone())
     }
 
@@ -266,6 +266,7 @@ impl Agent {
         nodes.insert(self.node.me.node_id, NodeSeen { heard_ms_ago: 0, report, problem: None });
         let mut waiting = self.node.mesh.answered.waiting();
         waiting.retain(|node, _| self.cluster.members.contains_key(node) && !self.health.runs(*node));
+        let fence = self.conditions.fence.clone().filter(|it| it.lasting().is_some() || self.role.primary().is_some());
         self.node.view.send_replace(Arc::new(NodeView {
             me: self.node.me.node_id,
             cluster: Arc::clone(&self.cluster),
@@ -281,7 +282,7 @@ impl Agent {
             archive: self.archiving.status(),
             archive_key_file: self.node.config.archive_key_file.clone(),
             waiting_for: self.why_removed(),
-            fence: self.orders.fence.clone().filter(|fence| fence.lasting().is_some() || self.role.primary().is_some()),
+            fence,
             recovery: None,
             has_lost_users: false,
             shown_before: self.storage.shown().and_then(|shown| shown.lacking()),
