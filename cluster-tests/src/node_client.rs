@@ -16,6 +16,7 @@ use understudy_api::v1;
 use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_api::v1::kv_client::KvClient;
 use understudy_api::v1::leases_client::LeasesClient;
+use understudy_api::v1::sites_client::SitesClient;
 use understudy_api::v1::slots_client::SlotsClient;
 use understudy_api::v1::two_phase_client::TwoPhaseClient;
 use understudy_api::v1::verification_client::VerificationClient;
@@ -36,6 +37,7 @@ pub struct NodeClient {
     two_phase: TwoPhaseClient<Channel>,
     slots: SlotsClient<Channel>,
     verification: VerificationClient<Channel>,
+    sites: SitesClient<Channel>,
     cluster: ClusterClient<Channel>,
     timeout: Duration,
     allows_forwarding: bool,
@@ -50,6 +52,7 @@ impl NodeClient {
         let (leases, two_phase) = (LeasesClient::new(channel.clone()), TwoPhaseClient::new(channel.clone()));
         let slots = SlotsClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let verification = VerificationClient::new(channel.clone());
+        let sites = SitesClient::new(channel.clone());
         let cluster = ClusterClient::new(channel);
         Ok(NodeClient {
             kv,
@@ -57,6 +60,7 @@ impl NodeClient {
             two_phase,
             slots,
             verification,
+            sites,
             cluster,
             timeout,
             allows_forwarding: false,
@@ -97,6 +101,11 @@ impl NodeClient {
     pub async fn promote(&self, request: v1::PromoteRequest) -> Result<v1::PromoteResponse, Status> {
         let mut cluster = self.cluster.clone();
         self.bounded(request, async |request| cluster.promote(request).await).await
+    }
+
+    pub async fn cancel_demotion(&self) -> Result<v1::CancelDemotionResponse, Status> {
+        let mut sites = self.sites.clone();
+        self.bounded(v1::CancelDemotionRequest::default(), async |request| sites.cancel_demotion(request).await).await
     }
 
     pub async fn history(&self) -> Result<v1::HistoryResponse, Status> {

@@ -14,6 +14,7 @@ use understudy_member::fate::ending::deciding_repository;
 use understudy_member::mesh::strangers::is_self_or_ancestor;
 use understudy_rules::access::Caller;
 use understudy_rules::fate::{Demotion, Fence, Standing, Successor};
+use understudy_rules::health::observation::NodeReport;
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::Command;
 use understudy_types::text::shown;
@@ -29,7 +30,7 @@ const DEMOTE: &str = "a demotion";
 const CANCEL: &str = "taking the demotion back";
 const UNFENCE: &str = "lifting a fence";
 const CHANGE_MAX: Duration = Duration::from_secs(15);
-/// How long an answer waits until the running members know of a dismissal.
+/// How long an answer waits until the running members act on a change.
 const SPREAD_MAX: Duration = Duration::from_secs(2);
 
 impl Admin {
@@ -86,13 +87,15 @@ impl Admin {
         };
         fate::store(&self.node).await.map_err(unsaved)?;
 
-        let mut views = self.node.view.subscribe();
-        let spread = views.wait_for(|view| {
-            let mut running = view.health.all_running();
-            running.all(|(_, health)| health.report.successors.is_dismissed(system_id))
-        });
-        drop(timeout(SPREAD_MAX, spread).await);
+        self.wait_until_spread(|report| report.successors.is_dismissed(system_id)).await;
         Ok(before)
+    }
+
+    /// The caller's next write may go to another node than this one.
+    async fn wait_until_spread(&self, shows_it: impl Fn(&NodeReport) -> bool) {
+        let mut views = self.node.view.subscribe();
+        let spread = views.wait_for(|view| view.health.all_running().all(|(_, health)| shows_it(&health.report)));
+        drop(timeout(SPREAD_MAX, spread).await);
     }
 
     /// The primary may not have read a claim yet. An ordinary restore leaves no note, but standbys find its archive.
@@ -135,6 +138,7 @@ impl Admin {
             let command = Command::SetDemotion { generation: state.generation, demotion };
             if let Some(generation) = propose(&self.node, operation, command, until).await? {
                 wait_until_shown(&self.node, generation, until).await;
+                self.wait_until_spread(|report| report.generation >= generation).await;
                 return Ok(demotion);
             }
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::etcd::post;
-use cluster_tests::node_client::{put_request, random_request_id, refusal};
+use cluster_tests::node_client::{NodeClient, put_request, random_request_id, refusal};
 use cluster_tests::view::View;
 use cluster_tests::wait::{eventually, until};
 use serde_json::{Value, json};
@@ -115,6 +115,20 @@ async fn a_demotion_holds_through_every_api_and_a_restart_until_it_is_taken_back
     refused_at(&cluster, &["demote", "--cancel"], id_of(&new)?).await?;
     at(&cluster, &["unfence", id_of(&new)?]).await?;
     at(&cluster, &["put", "again", "value"]).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_member_is_fenced_after_any_of_them_has_taken_a_demotion_back() -> Result<()> {
+    let (cluster, _archive) = with_backup(&Options::default()).await?;
+    let clients: Vec<_> = cluster.names().iter().map(|name| cluster.client(name, WAIT_MAX)).collect();
+    for asked in &clients {
+        at(&cluster, &["demote"]).await?;
+        asked.cancel_demotion().await?;
+        for status in futures::future::try_join_all(clients.iter().map(NodeClient::status)).await? {
+            ensure!(status.fenced.is_empty(), "{}: {}", status.answered_by, status.fenced);
+        }
+    }
     cluster.finish().await
 }
 

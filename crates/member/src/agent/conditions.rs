@@ -1,8 +1,7 @@
-//! What decides whether this node takes writes, and what other tasks change at any time.
+//! The values that decide whether this node takes writes. Other tasks change them at any time.
 //!
-//! A step of the agent reads it once, passes it to the engine, and then reports the same values. So whoever learns that the disk
-//! is full, or that a fence is lifted, finds it so with the next write. A second read could report what only the next step
-//! enforces.
+//! A step of the agent reads them once, passes them to the engine, and then reports the same values. A second read could report
+//! what only the next step enforces.
 
 use understudy_rules::fate::{Fence, Successors};
 use understudy_rules::resources::disk::DiskSpace;
