@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Runs clusters with BINARY, which is 0.4.0 or later, and packs what they have stored into ARCHIVE. See docs/internals/contributing.md.
+# Runs clusters with BINARY, which is 0.6.0 or later, and packs what they have stored into ARCHIVE. See docs/internals/contributing.md.
 #
 #   a, b, c      the data directories of a restored cluster with access control, after a crash
 #   secure       the data directory of a cluster that was created with its admin, and set up by `apply`
+#   sole, spare  the data directories of a sole voter and its non-voter
 #   source       the data directory of the cluster to which they subscribe
 #   repository   the backups, the WAL and the users of the restored cluster and of its ancestor
 #   demoted      the data directory of a cluster that has moved to `replaced`, which `successor` has then replaced
@@ -20,6 +21,7 @@ archive=$(realpath "$2")
 shared=/tmp/understudy-released
 host=127.0.74.1
 declare -A number=([a]=1 [b]=2 [c]=3 [source]=4 [gone]=5 [secure]=6 [demoted]=7 [replaced]=8 [successor]=9 [standby]=0)
+number+=([sole]=7 [spare]=8)
 declare -A pid=()
 
 unset "${!UNDERSTUDY_@}"
@@ -117,6 +119,13 @@ u apply applied.toml --endpoints "$host:9406"
 printf 'owner = "team"\ncluster.max_wal_senders = 9\n' >owned.toml
 u apply owned.toml --endpoints "$host:9406"
 crash secure
+
+start sole --initial-cluster "sole=$host:9507"
+start spare --join "$host:9507" --non-voter
+at sole status --wait-for spare
+at sole put greeting hello
+await at spare get greeting --eventual
+for name in sole spare; do crash $name; done
 
 # A cluster moves to another site, and is replaced there. The key changes on the way.
 age-keygen -o key.txt

@@ -53,6 +53,12 @@ pub fn record(name: &str) -> Result<()> {
     cargo::checked(script.arg(options.profile().binary("understudy")).arg(root.join(&data)))?;
     files::write(&root.join(COMMITS), &format!("{recorded}{commit}\n"), 0o644)?;
 
+    let options = test::Options { filters: vec!["released::data::replay".to_owned()], ..options };
+    ensure!(
+        test::run(&options, &[("UNDERSTUDY_RELEASE", "1")])? == ExitCode::SUCCESS,
+        "cannot record the cluster states"
+    );
+
     eprintln!("xtask: recorded {commit:.7}; add a test for {data}, as docs/internals/contributing.md says, and commit");
     Ok(())
 }

@@ -115,7 +115,10 @@ const ALLOWED: [(&str, &[&str]); 30] = [
     ("macros", &[]),
     ("testkit", &["types"]),
     ("xtask", &[]),
-    ("cluster-tests", &["types", "wal", "store", "api", "etcd-api", "net", "backup", "client", "testkit"]),
+    (
+        "cluster-tests",
+        &["types", "rules", "wal", "store", "api", "etcd-api", "net", "raft", "backup", "client", "testkit"],
+    ),
     ("benches", &["types", "wal", "api", "etcd-api", "net", "client", "workload", "cluster-tests"]),
 ];
 

@@ -1,6 +1,41 @@
 //! Opens what released servers have stored. `released/write-data.sh` shows what the newest archive contains.
 
+/// Makes a module with one test for each release from the given commit on. Add a new release to the last rule.
+macro_rules! for_releases {
+    ($name:ident: $check:ident, $first:tt..) => {
+        mod $name {
+            for_releases!($check, $first);
+        }
+    };
+    ($check:ident, $test:ident = $commit:literal) => {
+        #[tokio::test(flavor = "multi_thread")]
+        async fn $test() -> anyhow::Result<()> {
+            super::$check($commit).await
+        }
+    };
+    ($check:ident, "2710920") => {
+        for_releases!($check, of_2710920 = "2710920");
+        for_releases!($check, of_b976c22 = "b976c22");
+        for_releases!($check, "cabef20");
+    };
+    ($check:ident, "cabef20") => {
+        for_releases!($check, of_cabef20 = "cabef20");
+        for_releases!($check, of_1eb85df = "1eb85df");
+        for_releases!($check, "b7716fb");
+    };
+    ($check:ident, "b7716fb") => {
+        for_releases!($check, of_b7716fb = "b7716fb");
+        for_releases!($check, "1adf563");
+    };
+    ($check:ident, "1adf563") => {
+        for_releases!($check, of_1adf563 = "1adf563");
+        for_releases!($check, of_0e40274 = "0e40274");
+        for_releases!($check, of_279232d = "279232d");
+    };
+}
+
 mod features;
+mod replay;
 mod sites;
 
 use anyhow::{Context, Result, ensure};

@@ -14,12 +14,14 @@ use cluster_tests::cluster::{Cluster, Options};
 use tempfile::TempDir;
 
 const SHARED_DIR: &str = "/tmp/understudy-released";
-const PEERS: [(&str, &str); 8] = [
+const PEERS: [(&str, &str); 10] = [
     ("a", "127.0.74.1:9501"),
     ("b", "127.0.74.1:9502"),
     ("c", "127.0.74.1:9503"),
     ("source", "127.0.74.1:9504"),
     ("secure", "127.0.74.1:9506"),
+    ("sole", "127.0.74.1:9507"),
+    ("spare", "127.0.74.1:9508"),
     ("demoted", "127.0.74.1:9507"),
     ("replaced", "127.0.74.1:9508"),
     ("successor", "127.0.74.1:9509"),

@@ -18,55 +18,8 @@ use crate::membership::members::{at, refused_at};
 const STAGES: [&str; 3] = ["restored", "stored", "logged"];
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_data_directories_and_the_dump_of_cabef20_open_whole() -> Result<()> {
-    check_data_directories(&Fixture::unpack("cabef20")?, "0").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_repository_of_cabef20_opens_whole() -> Result<()> {
-    check_repository(&Fixture::unpack("cabef20")?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_data_directories_and_the_dump_of_1eb85df_open_whole() -> Result<()> {
-    check_data_directories(&Fixture::unpack("1eb85df")?, "1d").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_repository_of_1eb85df_opens_whole() -> Result<()> {
-    check_repository(&Fixture::unpack("1eb85df")?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_data_directories_and_the_dump_of_b7716fb_open_whole() -> Result<()> {
-    check_data_directories(&Fixture::unpack("b7716fb")?, "1d").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_repository_of_b7716fb_opens_whole() -> Result<()> {
-    check_repository(&Fixture::unpack("b7716fb")?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_data_directories_and_the_dump_of_1adf563_open_whole() -> Result<()> {
-    check_data_directories(&Fixture::unpack("1adf563")?, "1d").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_repository_of_1adf563_opens_whole() -> Result<()> {
-    check_repository(&Fixture::unpack("1adf563")?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_data_directories_and_the_dump_of_0e40274_open_whole() -> Result<()> {
-    check_data_directories(&Fixture::unpack("0e40274")?, "1d").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_repository_of_0e40274_opens_whole() -> Result<()> {
-    check_repository(&Fixture::unpack("0e40274")?).await
-}
+for_releases!(the_data_directories_and_the_dump_open_whole: check_data_directories, "cabef20"..);
+for_releases!(the_repository_opens_whole: check_repository, "cabef20"..);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cluster_version_9_adds_opens_whole() -> Result<()> {
@@ -94,6 +47,25 @@ async fn what_cluster_version_9_adds_opens_whole() -> Result<()> {
     cluster.finish().await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_spare_of_279232d_stays_without_a_vote() -> Result<()> {
+    let fixture = Fixture::unpack("279232d")?;
+    let cluster = fixture.start(&["sole", "spare"])?;
+    at(&cluster, &["put", "updated", "1", "--timeout", "60s"]).await?;
+
+    eventually("the spare to have the old key and the new one", async || {
+        for key in ["greeting", "updated"] {
+            understudy(&["get", key, "--eventual", "--endpoints", cluster.address("spare")]).await?;
+        }
+        Ok(())
+    })
+    .await?;
+    let status = json_at(&cluster, &["status"])?;
+    let spare = status["members"].as_array().context("members")?.iter().find(|member| member["name"] == "spare");
+    ensure!(spare.is_some_and(|spare| spare["non_voter"] == true), "{status}");
+    cluster.finish().await
+}
+
 /// The commits still name their user.
 async fn check_changes(fixture: &Fixture, cluster: &Cluster) -> Result<()> {
     let parse = |lines: String| lines.lines().map(serde_json::from_str::<Value>).collect::<Result<Value, _>>();
@@ -106,7 +78,9 @@ async fn check_changes(fixture: &Fixture, cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-async fn check_data_directories(fixture: &Fixture, verify_interval: &str) -> Result<()> {
+async fn check_data_directories(commit: &str) -> Result<()> {
+    let fixture = &Fixture::unpack(commit)?;
+    let verify_interval = if commit == "cabef20" { "0" } else { "1d" };
     let source = fixture.start(&["source"])?;
     let cluster = fixture.start(&MEMBERS)?;
     check_users_and_disable_access(fixture, &cluster, &STAGES).await?;
@@ -137,7 +111,8 @@ async fn check_data_directories(fixture: &Fixture, verify_interval: &str) -> Res
     check_restore(fixture, "updated", &["--system-id", &fixture.read("cluster.id")?], &updated).await
 }
 
-async fn check_repository(fixture: &Fixture) -> Result<()> {
+async fn check_repository(commit: &str) -> Result<()> {
+    let fixture = &Fixture::unpack(commit)?;
     let ancestor = fixture.read("ancestor.id")?;
     let descendant = fixture.read("cluster.id")?;
     check_backups(&["--system-id", &ancestor], &["ancestor"]).await?;

@@ -13,20 +13,7 @@ use crate::membership::members::{at, refused_at};
 /// Each cluster was made from the one before it. Its node, its backup and its last restore point have its name.
 const CLUSTERS: [&str; 3] = ["demoted", "replaced", "successor"];
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_encrypted_repository_of_b7716fb_restores_whole() -> Result<()> {
-    check_encrypted_repository("b7716fb").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_encrypted_repository_of_1adf563_restores_whole() -> Result<()> {
-    check_encrypted_repository("1adf563").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_encrypted_repository_of_0e40274_restores_whole() -> Result<()> {
-    check_encrypted_repository("0e40274").await
-}
+for_releases!(the_encrypted_repository_restores_whole: check_encrypted_repository, "b7716fb"..);
 
 async fn check_encrypted_repository(commit: &str) -> Result<()> {
     let fixture = Fixture::unpack(commit)?;
@@ -48,20 +35,7 @@ async fn check_encrypted_repository(commit: &str) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_clusters_of_b7716fb_keep_their_fences() -> Result<()> {
-    check_fences("b7716fb").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_clusters_of_1adf563_keep_their_fences() -> Result<()> {
-    check_fences("1adf563").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_clusters_of_0e40274_keep_their_fences() -> Result<()> {
-    check_fences("0e40274").await
-}
+for_releases!(the_clusters_keep_their_fences: check_fences, "b7716fb"..);
 
 async fn check_fences(commit: &str) -> Result<()> {
     let fixture = Fixture::unpack(commit)?;
@@ -91,20 +65,7 @@ async fn check_fences(commit: &str) -> Result<()> {
     cluster.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_standby_and_a_restore_of_b7716fb_become_clusters() -> Result<()> {
-    check_standby_and_restore("b7716fb").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_standby_and_a_restore_of_1adf563_become_clusters() -> Result<()> {
-    check_standby_and_restore("1adf563").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_standby_and_a_restore_of_0e40274_become_clusters() -> Result<()> {
-    check_standby_and_restore("0e40274").await
-}
+for_releases!(a_standby_and_a_restore_become_clusters: check_standby_and_restore, "b7716fb"..);
 
 async fn check_standby_and_restore(commit: &str) -> Result<()> {
     let fixture = Fixture::unpack(commit)?;
@@ -123,20 +84,7 @@ async fn check_standby_and_restore(commit: &str) -> Result<()> {
     standby.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_file_takes_back_what_b7716fb_has_applied() -> Result<()> {
-    check_applied("b7716fb").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_file_takes_back_what_1adf563_has_applied() -> Result<()> {
-    check_applied("1adf563").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_file_takes_back_what_0e40274_has_applied() -> Result<()> {
-    check_applied("0e40274").await
-}
+for_releases!(a_file_takes_back_what_was_applied: check_applied, "b7716fb"..);
 
 async fn check_applied(commit: &str) -> Result<()> {
     let fixture = Fixture::unpack(commit)?;
@@ -159,15 +107,7 @@ async fn check_applied(commit: &str) -> Result<()> {
     cluster.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn what_1adf563_has_applied_keeps_its_owner() -> Result<()> {
-    check_owner("1adf563").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn what_0e40274_has_applied_keeps_its_owner() -> Result<()> {
-    check_owner("0e40274").await
-}
+for_releases!(what_was_applied_keeps_its_owner: check_owner, "1adf563"..);
 
 async fn check_owner(commit: &str) -> Result<()> {
     let fixture = Fixture::unpack(commit)?;
@@ -183,15 +123,7 @@ async fn check_owner(commit: &str) -> Result<()> {
     cluster.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_1adf563_remembers_the_key_of_its_repository() -> Result<()> {
-    check_remembered_key("1adf563").await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_0e40274_remembers_the_key_of_its_repository() -> Result<()> {
-    check_remembered_key("0e40274").await
-}
+for_releases!(a_cluster_remembers_the_key_of_its_repository: check_remembered_key, "1adf563"..);
 
 async fn check_remembered_key(commit: &str) -> Result<()> {
     let fixture = Fixture::unpack(commit)?;
