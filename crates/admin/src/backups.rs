@@ -159,7 +159,6 @@ impl Backups {
             label: cut(label, LABEL_CHARS_MAX),
             node: view.cluster.members.get(&view.me).map(|member| member.name.clone()).ok_or(BackupError::NotMember)?,
             history: view.cluster.history.clone(),
-            version: view.cluster.version,
             generation: view.cluster.generation,
             is_suspect: is_new_backup_suspect(&view.cluster, view.me),
             access: Arc::clone(&view.cluster.access),

@@ -23,7 +23,7 @@ use understudy_rules::access::Caller;
 use understudy_rules::state::command::{Command, Outcome, Rejection, StillCounted, apply};
 use understudy_rules::state::{ClusterState, majority};
 use understudy_types::text::shown;
-use understudy_types::{Feature, Generation, NodeId, WatchExt, WatchReceiverExt, address};
+use understudy_types::{Generation, NodeId, WatchExt, WatchReceiverExt, address};
 
 use self::replacement::plan_replacement;
 use crate::permit::Permit;
@@ -210,7 +210,6 @@ async fn admit(node: &NodeHandles, permit: &Permit, name: &str) -> Result<v1::Ad
         if !cluster.is_bootstrapped() {
             return Err(RpcError::not_ready(ADMISSION, "this node does not know the cluster state yet"));
         }
-        cluster.version.check(Feature::AdmitName).map_err(|error| RpcError::refused(ADMISSION, &error.to_string()))?;
 
         let command = Command::AdmitName { generation: cluster.generation, name: name.clone() };
         if propose(node, ADMISSION, command, until).await?.is_some() {

@@ -18,7 +18,7 @@ use understudy_rules::lifecycle::{Demotion, Fence, Successor, SuccessorKind};
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::Command;
 use understudy_types::text::shown;
-use understudy_types::{Feature, SystemId, WatchExt, command_for, unix_ms};
+use understudy_types::{SystemId, WatchExt, command_for, unix_ms};
 
 use crate::Admin;
 use crate::members::propose;
@@ -131,10 +131,6 @@ impl Admin {
             let applied = self.node.control.state().get();
             let state = &applied.state;
             permit.check(state)?;
-            state
-                .version
-                .check(Feature::Lifecycle)
-                .map_err(|error| RpcError::refused(operation, &error.to_string()))?;
 
             let planned = match wanted {
                 TargetState::Demoted => self.plan_demotion(state).await.map(Some),

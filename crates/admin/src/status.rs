@@ -31,7 +31,7 @@ use understudy_rules::members::sources::{Trust, trust};
 use understudy_rules::retention::feedback::hold_of;
 use understudy_rules::state::{ClusterState, Member};
 use understudy_rules::sync::{StandbyNames, SyncMethod, unsatisfiable_standby_names};
-use understudy_types::{ClusterVersion, Feature, Lsn, NodeId, NodeName, WatchExt, unix_ms};
+use understudy_types::{ClusterVersion, Lsn, NodeId, NodeName, WatchExt, unix_ms};
 
 pub use self::archive::archive_status;
 pub(crate) use self::archive::hide_commands;
@@ -352,7 +352,7 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         }),
         task_problems: Vec::new(),
         access_enabled: cluster.access.enabled,
-        lenient_rights: !cluster.access.strict && cluster.version.check(Feature::StrictRights).is_ok(),
+        lenient_rights: !cluster.access.strict && cluster.is_bootstrapped(),
         security_warnings: Vec::new(),
         sync_problem: unsatisfiable_standby_names(cluster)
             .map_or_else(String::new, |unsatisfied| unsatisfied.to_string()),

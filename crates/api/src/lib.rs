@@ -9,7 +9,6 @@ mod diagnostics;
 pub mod error;
 pub mod forwarding;
 #[doc(hidden)]
-pub mod old_texts;
 pub mod pipeline;
 pub mod status;
 

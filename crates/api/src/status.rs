@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use crate::{old_texts, v1};
+use crate::v1;
 
 /// Whether the member does the work of its role.
 pub fn is_healthy(member: &v1::MemberStatus) -> bool {
@@ -81,19 +81,6 @@ pub fn missing_protection(security: &v1::NodeSecurity, is_access_enabled: bool) 
         (v1::TlsMode::Off | v1::TlsMode::Unspecified, false) => Some("without TLS"),
         (v1::TlsMode::Off | v1::TlsMode::Unspecified, true) => Some("without TLS and without users"),
     }
-}
-
-/// Whether the place of the archive is a shell command, for a server of any version.
-pub fn has_archive_command(archive: &v1::ArchiveStatus) -> bool {
-    archive.place_is_command || old_texts::is_command_location(&archive.place)
-}
-
-/// The kind of the archive's error, for a server of any version. Unspecified if there is no error.
-pub fn archive_error_kind(archive: &v1::ArchiveStatus) -> v1::ArchiveErrorKind {
-    if archive.error_kind() == v1::ArchiveErrorKind::Unspecified {
-        return old_texts::archive_error_kind(&archive.error);
-    }
-    archive.error_kind()
 }
 
 /// Packs a public message into a field of an internal one.

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use understudy_engine::{Engine, Hold};
 use understudy_store::{CheckpointFile, StoreError, check_manifest, check_table, checkpoint_files};
 use understudy_types::data_dir::CHECKPOINTS;
-use understudy_types::{Lsn, NodeId, Position, WatchExt};
+use understudy_types::{FileError, Lsn, NodeId, Position, WatchExt};
 use understudy_wal::segment::segment_file_name_at;
 
 use crate::seed::digest::{Algorithm, DigestCache};
@@ -44,13 +44,8 @@ impl DataSource {
 
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
-    #[error("cannot {action} {}", path.display())]
-    Io {
-        action: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("this node has no data yet")]
@@ -63,12 +58,6 @@ impl CheckpointError {
         if let Self::Store(error) = self {
             engine.note_read_error(error);
         }
-    }
-
-    /// For `map_err`.
-    fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        let path = path.to_owned();
-        move |source| Self::Io { action, path, source }
     }
 }
 
@@ -138,7 +127,7 @@ impl Checkpoints {
     /// Blocks on IO.
     pub fn scratch_dir(&self) -> Result<ScratchDir, CheckpointError> {
         let dir = self.dir.join(self.created_count.fetch_add(1, Ordering::Relaxed).to_string());
-        std::fs::create_dir_all(&dir).map_err(CheckpointError::io("create", &dir))?;
+        std::fs::create_dir_all(&dir).map_err(FileError::of("create", &dir))?;
         Ok(ScratchDir(dir))
     }
 
@@ -175,7 +164,7 @@ impl Checkpoints {
         source: &DataSource,
         algorithm: Algorithm,
     ) -> Result<(Checkpoint, Vec<CheckpointFile>), CheckpointError> {
-        std::fs::create_dir_all(&self.dir).map_err(CheckpointError::io("create", &self.dir))?;
+        std::fs::create_dir_all(&self.dir).map_err(FileError::of("create", &self.dir))?;
         let dir = self.dir.join(self.created_count.fetch_add(1, Ordering::Relaxed).to_string());
         // A checkpoint that is created now cannot be older than the visible position. At the beginning of a segment, the
         // last record before it is in the previous one.
@@ -196,7 +185,7 @@ impl Checkpoints {
         let files = checkpoint_files(&checkpoint.dir)?;
         if let Some(file) = files.iter().find(|file| !is_plain(&file.name)) {
             let error = io::Error::other(format!("{:?} is not a valid file name of a store", file.name));
-            return Err(CheckpointError::io("read", &checkpoint.dir)(error));
+            return Err(FileError::of("read", &checkpoint.dir)(error).into());
         }
         self.digests.retain(files.iter().map(|file| checkpoint.dir.join(&file.name)));
         tracing::info!(%at, files = files.len(), "created a checkpoint of the store");
@@ -216,7 +205,7 @@ pub(crate) fn read_checked(
     check_table(path, || cancel.is_cancelled())?;
 
     let sums = if cancel.is_cancelled() { Err(io::ErrorKind::Interrupted.into()) } else { sums };
-    let sums = sums.map_err(CheckpointError::io("read", path))?;
+    let sums = sums.map_err(FileError::of("read", path))?;
     digests.insert(path, algorithm, sums);
     Ok(sums)
 }

@@ -32,7 +32,8 @@ use understudy_types::data_dir::{
     DAMAGE_FOUND, IDENTITY, PEERS, PROMISES, RAFT, RESTORED, RESTORED_NEW, REVERTED, STORE, SUCCESSORS, WAL, WAL_NEW,
 };
 use understudy_types::{
-    Incarnation, NodeId, NodeName, Position, RevisionBump, SegmentSize, SystemId, TimelineHistoryError, TimelineSwitch,
+    FileError, Incarnation, NodeId, NodeName, Position, RevisionBump, SegmentSize, SystemId, TimelineHistoryError,
+    TimelineSwitch,
 };
 use understudy_wal::files::{Files, RealFiles, read_file};
 use understudy_wal::segment::parse_segment_file_name;
@@ -113,44 +114,27 @@ pub fn promotion_in_wal(switch: TimelineSwitch, reason: &str) -> HistoryEntry {
     }
 }
 
-/// A description of data with users. Older binaries would ignore the users and open the data to everybody; this they cannot read.
-#[derive(Serialize, Deserialize)]
-struct Protected<T> {
-    with_users: T,
-}
-
-/// A description with a [`RevisionBump`], which older binaries cannot read either. They would take the revisions from the clock,
-/// and these would fall with the next upgrade.
-#[derive(Serialize, Deserialize)]
-struct Bumped<T> {
-    with_bump: T,
+/// The forms in which releases before 0.7.0 have stored a description with users or with a [`RevisionBump`].
+#[derive(Deserialize)]
+struct Wrapped<T> {
+    with_users: Option<T>,
+    with_bump: Option<T>,
 }
 
 /// Writes the file `restored` or `restoring`.
-pub(crate) fn write_description(path: &Path, description: &impl Serialize, has_users: bool) -> io::Result<()> {
-    let text = match has_users {
-        true => small_file::encode(&Protected { with_users: description }),
-        false => small_file::encode(description),
-    };
-    private::replace(path, &text, None)
+pub(crate) fn write_description(path: &Path, description: &impl Serialize) -> io::Result<()> {
+    private::replace(path, &small_file::encode(description), None)
 }
 
 pub(crate) fn parse_description<T: DeserializeOwned>(text: &[u8]) -> io::Result<T> {
-    let Protected::<Option<T>> { with_users } = small_file::decode(text)?;
-    let Bumped::<Option<T>> { with_bump } = small_file::decode(text)?;
+    let Wrapped::<T> { with_users, with_bump } = small_file::decode(text)?;
     with_users.or(with_bump).map_or_else(|| small_file::decode(text), Ok)
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum NewClusterError {
-    #[error("cannot {action} {}: {source}", path.display())]
-    Io {
-        /// A verb.
-        action: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
     #[error("{} is damaged: {source}; keep it, and restore into an empty directory", path.display())]
     Malformed {
         path: PathBuf,
@@ -167,19 +151,10 @@ pub enum NewClusterError {
     Wal(#[from] WalError),
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> NewClusterError {
-    let path = path.to_owned();
-    move |source| NewClusterError::Io { action, path, source }
-}
-
 /// Makes the data in `data_dir` that of `new`. Its store and its WAL must be closed. Blocks on IO.
 pub fn create(data_dir: &Path, new: &NewCluster) -> Result<(), NewClusterError> {
     let path = data_dir.join(RESTORED_NEW);
-    let written = match new.bump() {
-        Some(_) => write_description(&path, &Bumped { with_bump: new }, false),
-        None => write_description(&path, new, !new.access.is_unused()),
-    };
-    written.map_err(failed("write", &path))?;
+    write_description(&path, new).map_err(FileError::of("write", &path))?;
     complete(data_dir)
 }
 
@@ -196,7 +171,7 @@ pub fn complete(data_dir: &Path) -> Result<(), NewClusterError> {
         forget_member(data_dir)?;
     }
     let renamed = RealFiles.rename(&begun, &data_dir.join(RESTORED)).and_then(|()| RealFiles.sync_dir(data_dir));
-    renamed.map_err(failed("rename", &begun))
+    Ok(renamed.map_err(FileError::of("rename", &begun))?)
 }
 
 /// Removes what a node was and has promised as a member of the old cluster.
@@ -205,7 +180,9 @@ fn forget_member(data_dir: &Path) -> Result<(), NewClusterError> {
         let path = data_dir.join(name);
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove", &path)(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(FileError::of("remove", &path)(error).into());
+            }
             Ok(()) | Err(_) => {}
         }
     }
@@ -221,13 +198,13 @@ pub fn find(data_dir: &Path) -> Result<Option<NewCluster>, NewClusterError> {
 pub fn forget(data_dir: &Path) -> Result<(), NewClusterError> {
     let path = data_dir.join(RESTORED);
     match RealFiles.remove(&path).and_then(|()| RealFiles.sync_dir(data_dir)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("remove", &path)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(FileError::of("remove", &path)(error).into()),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
 fn read(path: &Path) -> Result<Option<NewCluster>, NewClusterError> {
-    let bytes = read_file(&RealFiles, path).map_err(failed("read", path))?;
+    let bytes = read_file(&RealFiles, path).map_err(FileError::of("read", path))?;
     let malformed = |source| NewClusterError::Malformed { path: path.to_owned(), source };
     bytes.map(|bytes| parse_description(&bytes).map_err(malformed)).transpose()
 }
@@ -239,12 +216,12 @@ fn replace_wal(data_dir: &Path, new: &NewCluster) -> Result<(), NewClusterError>
     if !next.join("watermark").exists() {
         let history = timeline_history(&new.history)?;
         let config = WalConfig::new(next.clone(), new.system_id, new.segment_size);
-        let last = last_segment(&live, new).map_err(failed("list", &live))?;
+        let last = last_segment(&live, new).map_err(FileError::of("list", &live))?;
         seeded::prepare(Arc::new(RealFiles), &config, &history, new.end, |offset, buffer| {
             File::open(&last)?.read_exact_at(buffer, offset)
         })?;
     }
-    placement::replace(&live, &next).map_err(failed("replace", &live))
+    Ok(placement::replace(&live, &next).map_err(FileError::of("replace", &live))?)
 }
 
 /// The file with the end of the data. The WAL may have begun a timeline there that has no record yet. Of several files of

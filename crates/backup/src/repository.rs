@@ -44,7 +44,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use understudy_rules::state::ClusterState;
-use understudy_types::{NodeName, SegmentSize, SystemId, TimelineId, run_blocking};
+use understudy_types::{FileError, NodeName, SegmentSize, SystemId, TimelineId, run_blocking};
 
 pub use self::access::without_key;
 pub use self::error::RepositoryError;
@@ -193,9 +193,8 @@ impl Repository {
     /// A mistyped directory must not look like a copy without further commits.
     pub(crate) fn check_unfinished_dir(&self) -> Result<(), RepositoryError> {
         let Some(dir) = &self.unfinished_dir else { return Ok(()) };
-        let missing =
-            RepositoryError::io("find the WAL segments of a node, or the unfinished WAL of this cluster, in", dir);
-        dir.join(self.system_id.to_string()).read_dir().map(drop).map_err(missing)
+        let missing = FileError::of("find the WAL segments of a node, or the unfinished WAL of this cluster, in", dir);
+        Ok(dir.join(self.system_id.to_string()).read_dir().map(drop).map_err(missing)?)
     }
 
     /// The directory of this cluster, if other accounts can read its data there.

@@ -21,7 +21,7 @@ use understudy_store::{
 };
 use understudy_types::data_dir::{CHECKPOINTS, STORE, WAL};
 use understudy_types::text::with_causes;
-use understudy_types::{Position, SystemId};
+use understudy_types::{FileError, Position, SystemId};
 use understudy_wal::OfflineLog;
 
 pub use self::error::SalvageError;
@@ -59,7 +59,7 @@ impl Drop for Scratch {
 impl Salvage {
     /// An empty `end` means no upper bound.
     pub fn open(data_dir: &Path, start: Bytes, end: Bytes) -> Result<Self, SalvageError> {
-        let has = |name| data_dir.join(name).try_exists().map_err(SalvageError::io("read", data_dir));
+        let has = |name| data_dir.join(name).try_exists().map_err(FileError::of("read", data_dir));
         if !has(STORE)? && !has(WAL)? {
             return Err(SalvageError::NoData { path: data_dir.to_owned() });
         }
@@ -67,7 +67,7 @@ impl Salvage {
         // A checkpoint that the server has left may have files that the store has lost.
         let scratch = Scratch(data_dir.join(CHECKPOINTS).join("salvage"));
         checkpoint::remove(&scratch.0);
-        fs::create_dir_all(&scratch.0).map_err(SalvageError::io("create", &scratch.0))?;
+        fs::create_dir_all(&scratch.0).map_err(FileError::of("create", &scratch.0))?;
 
         let log = open_log(data_dir);
         let system_id = log.as_ref().map(OfflineLog::system_id).unwrap_or_default();

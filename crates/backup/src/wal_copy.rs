@@ -13,7 +13,7 @@ mod received;
 mod send;
 
 use understudy_rules::state::HistoryEntry;
-use understudy_types::{Lsn, Position, SegmentSize, SystemId, TimelineId};
+use understudy_types::{FileError, Lsn, Position, SegmentSize, SystemId, TimelineId};
 use understudy_wal::WalError;
 
 pub use self::receive::WalReceiver;
@@ -38,8 +38,8 @@ pub enum WalCopyError {
     Repository(#[from] RepositoryError),
     #[error(transparent)]
     Wal(#[from] WalError),
-    #[error("cannot {action} {path}: {source}")]
-    Io { action: &'static str, path: String, source: std::io::Error },
+    #[error(transparent)]
+    Io(#[from] FileError),
     #[error("{path} is in use by another \"understudy wal receive\"")]
     Locked { path: String },
     #[error(

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use encoding_rs::{Encoding, UTF_8};
+use understudy_types::decode::decode_text;
 
 /// Far more than host rules, certificates or revocation lists need.
 pub const TEXT_BYTES_MAX: u64 = 4 << 20;
@@ -29,11 +29,4 @@ pub fn read_bytes(path: &Path, bytes_max: u64) -> anyhow::Result<Vec<u8>> {
         Ok(bytes)
     };
     read().with_context(|| format!("cannot read {}", path.display()))
-}
-
-/// Decodes UTF-8, or UTF-16 after a byte order mark.
-pub fn decode_text(bytes: &[u8]) -> anyhow::Result<String> {
-    let (encoding, mark_bytes) = Encoding::for_bom(bytes).unwrap_or((UTF_8, 0));
-    let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[mark_bytes..]);
-    Ok(text.context("it is not text in UTF-8")?.into_owned())
 }

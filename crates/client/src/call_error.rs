@@ -8,7 +8,7 @@ use understudy_api::error::{Reason, RpcError};
 
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::transport::call::{Attempt, Delivery, TOO_OLD_KEY};
+use crate::transport::call::{Attempt, Delivery};
 use crate::transport::classify::{Next, classify};
 use crate::transport::link::Link;
 use crate::transport::route::{Failure, RESEND_TIME};
@@ -21,9 +21,6 @@ pub enum CallError {
     /// An earlier attempt whose answer was lost may have made the change.
     #[error(transparent)]
     Refused(RpcError),
-    /// The server does not know the call.
-    #[error("{message}")]
-    ServerTooOld { message: String },
     /// No primary has answered before the deadline, or a stream has broken.
     #[error("{why}")]
     Unavailable { why: String },
@@ -58,7 +55,6 @@ impl CallError {
 
     fn of_read(failure: Failure) -> Self {
         match failure.rejected {
-            Some(error) if error.get(TOO_OLD_KEY).is_some() => Self::ServerTooOld { message: error.message },
             Some(error) => Self::Refused(error),
             None => Self::Unavailable { why: failure.why },
         }
@@ -80,7 +76,6 @@ impl From<CallError> for ClientError {
                 Self::Abandoned { message: error.message }
             }
             CallError::Refused(error) => Self::refused(error),
-            CallError::ServerTooOld { message } => Self::Invalid { message },
             CallError::Unavailable { .. } | CallError::Unknown { .. } => Self::Unavailable { why: error.to_string() },
         }
     }

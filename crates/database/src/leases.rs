@@ -9,7 +9,7 @@ use understudy_engine::{Action, CommitError, Lease, LeaseKeys, Output, Refusal, 
 use understudy_rules::access::{Caller, Need};
 use understudy_store::KeyRange;
 use understudy_types::lock_protocol::recognizable;
-use understudy_types::{ClusterVersion, Feature, LeaseId, Position, RequestId, WatchExt};
+use understudy_types::{LeaseId, Position, RequestId, WatchExt};
 
 use crate::Database;
 use crate::access::writes::operation_of;
@@ -23,41 +23,24 @@ use crate::write::{AdmittedWrite, random_request_id};
 const LATEST: Consistency = Consistency::Linearizable { token: None };
 /// JavaScript's numbers are exact up to this size.
 const ID_BITS: u32 = 53;
-/// Before [`Feature::ShortLeaseIds`].
-const LONG_ID_BITS: u32 = 63;
 
 /// A retry gets the same lease, because its id follows from the request id.
-fn lease_of(request_id: RequestId, bits: u32) -> LeaseId {
+fn lease_of(request_id: RequestId) -> LeaseId {
     let hash = blake3::hash(request_id.as_bytes());
-    let number = u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("32 bytes")) >> (u64::BITS - bits);
-    // A long id must be the one that a released server chooses.
-    if bits == LONG_ID_BITS { LeaseId::new(number.max(1)) } else { recognizable(LeaseId::new(number)) }
+    let number = u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("32 bytes")) >> (u64::BITS - ID_BITS);
+    recognizable(LeaseId::new(number))
 }
 
 /// Gives a grant the request id and the lease id that its client has left open.
-pub(crate) fn complete_grant(write: &mut Write, version: ClusterVersion) -> Result<(), RpcError> {
+pub(crate) fn complete_grant(write: &mut Write) -> Result<(), RpcError> {
     let Action::Grant { lease, .. } = &mut write.action else { return Ok(()) };
 
     let request_id = write.request_id.map_or_else(random_request_id, Ok)?;
     write.request_id = Some(request_id);
     if lease.get() == 0 {
-        let bits = if version.check(Feature::ShortLeaseIds).is_ok() { ID_BITS } else { LONG_ID_BITS };
-        *lease = lease_of(request_id, bits);
+        *lease = lease_of(request_id);
     }
     Ok(())
-}
-
-/// The retry of a grant from before [`Feature::ShortLeaseIds`] looks like another request, until it has its long id again.
-/// Returns whether the write was changed.
-pub(crate) fn fall_back_to_long_id(write: &mut Write, error: &CommitError) -> bool {
-    if let CommitError::RequestIdReused { request_id, .. } = error
-        && let Action::Grant { lease, .. } = &mut write.action
-        && *lease == lease_of(*request_id, ID_BITS)
-    {
-        let long = lease_of(*request_id, LONG_ID_BITS);
-        return std::mem::replace(lease, long) != long;
-    }
-    false
 }
 
 /// Some leases, and where the next page begins.

@@ -4,7 +4,7 @@ use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{CommitError, RestorePoint};
 use understudy_rules::access::{Caller, Need};
-use understudy_types::{Feature, Position, RestorePointName};
+use understudy_types::{Position, RestorePointName};
 
 use crate::Database;
 use crate::access::RequestTarget;
@@ -21,7 +21,6 @@ impl Database {
         self.guard.authorize(caller, OPERATION, Need::Admin, RequestTarget::Primary)?;
         let (engine, _) = self.reads.primary(OPERATION)?;
         self.view().check_not_cut_off(OPERATION)?;
-        self.check_version(OPERATION, Feature::RestorePoints)?;
         engine.restore_point(name, deadline).await.map_err(|error| self.marker_error(OPERATION, error))
     }
 
@@ -32,7 +31,6 @@ impl Database {
         self.guard.authorize(caller, OPERATION, Need::Admin, RequestTarget::Primary)?;
         let (engine, _) = self.reads.primary(OPERATION)?;
         self.view().check_not_cut_off(OPERATION)?;
-        self.check_version(OPERATION, Feature::Archive)?;
         let switching = async {
             if let Some(next) = engine.switch_segment(deadline).await? {
                 return Ok(Some(next));
@@ -45,11 +43,6 @@ impl Database {
             if has_archive { engine.switch_segment(deadline).await } else { Ok(None) }
         };
         switching.await.map_err(|error| self.marker_error(OPERATION, error))
-    }
-
-    pub(crate) fn check_version(&self, operation: &str, feature: Feature) -> Result<(), RpcError> {
-        let version = self.view().cluster.version;
-        version.check(feature).map_err(|error| RpcError::not_ready(operation, &error.to_string()))
     }
 
     fn marker_error(&self, operation: &str, error: CommitError) -> RpcError {

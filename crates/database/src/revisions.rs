@@ -21,7 +21,7 @@ use understudy_engine::{Action, Engine, StoredRevisions};
 use understudy_member::view::NodeView;
 use understudy_rules::access::{Caller, KeyUse, Need};
 use understudy_rules::state::HistoryEntry;
-use understudy_types::{Backoff, Feature, Lsn, Position, SyncMode, SystemId, TimelineId, WatchExt};
+use understudy_types::{Backoff, Lsn, Position, SyncMode, SystemId, TimelineId, WatchExt};
 
 use crate::Database;
 use crate::access::RequestTarget;
@@ -209,10 +209,6 @@ impl Database {
             Some(engine) => engine,
             None => &self.reads.engine(OPERATION)?,
         };
-        if view.recovery.is_none() {
-            let version = view.cluster.version.check(Feature::Transactions);
-            version.map_err(|error| RpcError::not_ready(OPERATION, &error.to_string()))?;
-        }
         Ok(self.revisions_in(&view, engine))
     }
 

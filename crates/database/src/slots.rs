@@ -25,7 +25,7 @@ use understudy_rules::access::{Caller, Need};
 use understudy_rules::reads::reading::{Verdict, judge};
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::limits::{self, KEY_BYTES_MAX, REPLICATED_RANGES_BYTES_MAX, REPLICATED_RANGES_MAX};
-use understudy_types::{Feature, Position, ReplicationName, RequestId, SystemId, TimelineId, WatchExt};
+use understudy_types::{Position, ReplicationName, RequestId, SystemId, TimelineId, WatchExt};
 
 use crate::Database;
 use crate::access::RequestTarget;
@@ -273,7 +273,6 @@ impl Database {
         deadline: Instant,
     ) -> Result<Position, RpcError> {
         self.reads.primary(operation)?;
-        self.check_version(operation, Feature::Slots)?;
         let action = Action::Slot(name.clone(), Arc::new(action));
         Ok(self.write_own(action, request_id, deadline).await?.committed.position)
     }

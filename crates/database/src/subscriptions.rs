@@ -12,7 +12,7 @@ use understudy_engine::{
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::writes::Flow;
 use understudy_store::{KeyRange, KeySet};
-use understudy_types::{Feature, Lsn, ReplicationName, RequestId, SubscriptionId, WatchExt};
+use understudy_types::{Lsn, ReplicationName, RequestId, SubscriptionId, WatchExt};
 
 use crate::Database;
 use crate::access::RequestTarget;
@@ -32,7 +32,6 @@ impl Database {
         const OPERATION: &str = "a change of a subscription";
         self.guard.authorize(caller, OPERATION, Need::Admin, RequestTarget::Primary)?;
         self.reads.primary(OPERATION)?;
-        self.check_version(OPERATION, Feature::Slots)?;
         let action = Action::Subscription(name.clone(), Arc::new(action));
         Ok(self.write_own(action, request_id, deadline).await?.committed)
     }

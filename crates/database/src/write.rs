@@ -25,7 +25,7 @@ use understudy_engine::{
 };
 use understudy_member::view::NodeView;
 use understudy_rules::access::Caller;
-use understudy_types::{Feature, NodeId, RequestId, TimelineId, WatchExt};
+use understudy_types::{NodeId, RequestId, TimelineId, WatchExt};
 
 use self::errors::RoleCheck;
 pub use self::request::{
@@ -229,9 +229,6 @@ impl Database {
         view.check_fence(operation)?;
         let (engine, timeline) = primary.ok_or_else(|| view.refusal(operation))?;
         view.check_not_cut_off(operation)?;
-        if !matches!(action, Action::Commit(_)) {
-            self.check_version(operation, Feature::Transactions)?;
-        }
 
         let level = request.level.unwrap_or_else(|| view.default_durability(caller));
         let mut write = Write {
@@ -243,7 +240,7 @@ impl Database {
             flow: request.flow,
             is_ordered: grouping == Grouping::Batch,
         };
-        leases::complete_grant(&mut write, view.cluster.version)?;
+        leases::complete_grant(&mut write)?;
 
         let returns_items = action.txn().is_some_and(|txn| txn.all_steps().any(Step::returns_items));
         let history_hold = if returns_items { engine.hold_history(engine.visible().get().lsn) } else { None };

@@ -189,16 +189,6 @@ impl Engine {
         self.shared().history_retention.set_request_ids(retention);
     }
 
-    /// Lets commits record the metadata of their keys, once the cluster version allows it.
-    pub fn allow_metadata(&self) {
-        self.shared().metadata_allowed.store(true, Ordering::Relaxed);
-    }
-
-    /// Lets commits record their user, once the cluster version allows it.
-    pub fn allow_users(&self) {
-        self.shared().users_allowed.store(true, Ordering::Relaxed);
-    }
-
     /// A fenced primary refuses all writes as if it were none, and lets nothing expire. It still writes markers, and no commit
     /// follows a marker that was queued after this call (INV-REPLACED).
     pub fn set_fenced(&self, is_fenced: bool) {

@@ -76,10 +76,10 @@ pub(crate) struct ExpiryCounts {
 }
 
 impl Expirer {
-    pub(crate) fn new(timers: &Timers, has_tables: bool) -> Self {
-        let (next, began_ms) = (has_tables.then(tables::first_deadline_key), timers.began_ms());
+    pub(crate) fn new(timers: &Timers) -> Self {
+        let began_ms = timers.began_ms();
         Self {
-            next,
+            next: Some(tables::first_deadline_key()),
             blocked: HashMap::new(),
             has_backlog: false,
             stepped_ms: began_ms,

@@ -298,13 +298,12 @@ fn open_timeline(
     // Every commit that may have been acknowledged must be visible before the first read.
     shared.wait_visible(safe_lsn)?;
     let visible = shared.visible_now().lsn;
-    let (pending, pending_has_metadata) = rebuild_pending(shared, visible)?;
-    let has_metadata = pending_has_metadata || shared.store.has_metadata();
+    let pending = rebuild_pending(shared, visible)?;
     let (clock_ms, locks, catalog) =
         read_tables(shared, visible, &pending).map_err(|halt| EngineFailure::from(halt.into_store_error()))?;
     let timers = Timers::new(clock_ms, Service::begin(Arc::clone(&shared.clock)));
     let open_timeline = Arc::new(OpenTimeline::new(timeline, first_record_end, config.queue_bytes_max, timers));
-    let decider = Decider::new(Arc::clone(shared), Arc::clone(&open_timeline), pending, locks, catalog, has_metadata);
+    let decider = Decider::new(Arc::clone(shared), Arc::clone(&open_timeline), pending, locks, catalog);
     let sequencer = Sequencer::new(Arc::clone(shared), Arc::clone(&open_timeline), appender, decider, time_us);
     Ok((open_timeline, sequencer))
 }
@@ -317,21 +316,18 @@ fn time_after_wal(shared: &Shared) -> Result<i64, EngineFailure> {
 }
 
 /// Collects the commits in the WAL that are not visible. Earlier primaries appended them, and they may still become
-/// safe. Also returns whether any of them has metadata.
-fn rebuild_pending(shared: &Shared, visible: Lsn) -> Result<(PendingCommits, bool), EngineFailure> {
+/// safe.
+fn rebuild_pending(shared: &Shared, visible: Lsn) -> Result<PendingCommits, EngineFailure> {
     let config = &shared.config;
     let decoder = Decoder::new(config.system_id, config.segment_size, &shared.wal.history());
     let mut reader = shared.wal.reader(visible);
-    let (mut pending, mut has_metadata) = (PendingCommits::default(), false);
+    let mut pending = PendingCommits::default();
     while let Some(chunk) = reader.read(Lsn::MAX, REBUILD_BYTES_MAX)? {
         for decoded in decoder.decode(chunk.start, &chunk.bytes) {
             let decoded =
                 decoded.map_err(|source| EngineFailure::Damaged { lsn: chunk.start, source: Arc::new(source) })?;
             match &decoded.record {
-                Record::Commit(commit) => {
-                    pending.add(decoded.position(), decoded.time_us, commit);
-                    has_metadata |= commit.has_metadata();
-                }
+                Record::Commit(commit) => pending.add(decoded.position(), decoded.time_us, commit),
                 Record::EndOfRecovery { .. }
                 | Record::Filler
                 | Record::Noop
@@ -340,7 +336,7 @@ fn rebuild_pending(shared: &Shared, visible: Lsn) -> Result<(PendingCommits, boo
             }
         }
     }
-    Ok((pending, has_metadata))
+    Ok(pending)
 }
 
 /// The cluster clock, the locks and the catalog at the end of the WAL.

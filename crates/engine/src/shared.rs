@@ -87,10 +87,6 @@ pub(crate) struct Shared {
     pub shutdown_requested: watch::Sender<bool>,
     /// Ends the applier and the checkpointer.
     pub stopping: watch::Sender<bool>,
-    /// See [`crate::Engine::allow_metadata`].
-    pub metadata_allowed: AtomicBool,
-    /// See [`crate::Engine::allow_users`].
-    pub users_allowed: AtomicBool,
     /// See [`crate::Engine::set_fenced`].
     pub fenced: AtomicBool,
     /// See [`crate::Engine::note_reader`].
@@ -150,8 +146,6 @@ impl Shared {
             retention: watch::Sender::new(Retention::default()),
             shutdown_requested: watch::Sender::new(false),
             stopping: watch::Sender::new(false),
-            metadata_allowed: AtomicBool::new(false),
-            users_allowed: AtomicBool::new(false),
             fenced: AtomicBool::new(false),
             stats: Mutex::default(),
             locks_released: watch::Sender::new(()),
@@ -173,14 +167,6 @@ impl Shared {
 
     pub(crate) fn is_fenced(&self) -> bool {
         self.fenced.load(Ordering::SeqCst)
-    }
-
-    pub(crate) fn allows_users(&self) -> bool {
-        self.users_allowed.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn allows_metadata(&self) -> bool {
-        self.metadata_allowed.load(Ordering::Relaxed)
     }
 
     pub(crate) fn count(&self, change: impl FnOnce(&mut TxnStats)) {

@@ -10,7 +10,6 @@ use understudy_etcd_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use understudy_member::view::NodeView;
 use understudy_rules::access::Caller;
 use understudy_rules::settings::etcd::{self, Alarm, AlarmKind};
-use understudy_types::Feature;
 
 use crate::backend::Backend;
 use crate::error::{EtcdError, translate};
@@ -60,14 +59,11 @@ pub(crate) async fn handle(
 
     let raises = request.action() == AlarmAction::Activate;
     let is_automatic = of_full_disk(&view).is_some_and(|automatic| kind.is_none_or(|kind| kind == automatic.kind));
-    let can_be_stored = view.cluster.version.check(Feature::EtcdSettings).is_ok();
     // A view holds the engine, which a seed may have to replace meanwhile.
     drop(view);
 
     // This node may not know of an alarm yet, so clearing one always goes through Raft.
-    if let Some(kind) = kind
-        && (raises || can_be_stored)
-    {
+    if let Some(kind) = kind {
         let alarm = Alarm { kind, member_id: request.member_id };
         let was_raised = admin.set_etcd_alarm(caller, alarm, raises).await.map_err(translate)?;
         if raises || was_raised {

@@ -7,7 +7,6 @@ use understudy_member::view::NodeView;
 use understudy_net::listen::Remote;
 use understudy_net::tls::Subject;
 use understudy_rules::access::{Credentials, Name};
-use understudy_types::Feature;
 
 /// Names a user without a proof, for host rules with the method `trust`.
 const USER_HEADER: &str = "understudy-user";
@@ -15,14 +14,7 @@ const USER_HEADER: &str = "understudy-user";
 /// `None` if the connection is unknown.
 pub fn credentials<B>(logins: &Logins, view: &NodeView, request: &Request<B>) -> Option<Credentials> {
     let remote = Remote::of(request.extensions())?;
-    // An older primary could not decode a forwarded name with a colon. No cluster with such a member has such a user.
-    let cluster = &view.cluster;
-    let is_decodable = |name: &Name| {
-        !name.has_colon()
-            || cluster.version.check(Feature::ColonsInNames).is_ok()
-            || cluster.access.users.contains_key(name)
-    };
-    let parse = |text: &str| text.parse::<Name>().ok().filter(is_decodable);
+    let parse = |text: &str| text.parse::<Name>().ok();
 
     let certified = match &remote.subject {
         Some(Subject::User(name)) => parse(name),

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use understudy_engine::OpenError;
 use understudy_raft::ControlError;
 use understudy_store::StoreError;
+use understudy_types::OldRelease;
 use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
 
 use crate::directory::identity::{DataDirError, SALVAGE};
@@ -60,6 +61,8 @@ pub enum NodeError {
     Vanished { what: String },
     #[error(transparent)]
     OpenPeerPort(#[from] OpenPeerPort),
+    #[error(transparent)]
+    OldRelease(#[from] OldRelease),
     /// A member of the cluster refused this node.
     #[error("this node cannot join the cluster: {why}")]
     CannotJoin { why: String },

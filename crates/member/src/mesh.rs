@@ -16,6 +16,7 @@
 //! |---|---|
 //! | [`bootstrap`], [`join`] | creates a new cluster, or joins an existing one |
 //! | [`admission`] | checks that this process may act as its member: the process is no copy, and its disk has not gone back |
+//! | `upgrade` | raises a cluster of an earlier release to the oldest supported version |
 //! | [`confirmer`] | asks a majority of voters whether this node is still the primary |
 //! | [`freshness`] | provides the age of this node's data to reads that limit that age |
 //! | [`foreign`] | notices another cluster that expects a member at the address of this node |
@@ -33,6 +34,7 @@ pub mod freshness;
 pub mod join;
 mod schedule;
 mod service;
+pub(crate) mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -60,8 +62,7 @@ pub use service::{Identify, MeshService};
 
 /// The time between two heartbeats when nothing happens.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS);
-/// The header that marks the refusal of a heartbeat whose sender is not a member any more. Servers before 0.4.0 do not
-/// send this header.
+/// The header that marks the refusal of a heartbeat whose sender is not a member any more.
 const REMOVED_HEADER: &str = "understudy-removed";
 /// The header with which a node names its own cluster when it refuses a removed sender. The header is set only if that
 /// cluster was recovered from the sender's cluster.

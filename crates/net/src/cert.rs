@@ -104,8 +104,7 @@ impl Ca {
         let key = KeyPair::generate()?;
         // The name is unique, so that an old and a new CA can be trusted side by side.
         let id = CertificateParams::default().key_identifier(&key);
-        let id: String = id.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
-        let mut params = params(&format!("Understudy CA {id}"), validity)?;
+        let mut params = params(&format!("Understudy CA {}", hex::encode(&id[..4])), validity)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let cert = params.self_signed(&key)?;

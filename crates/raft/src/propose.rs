@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Status};
 use understudy_api::internal::ProposeRequest;
 use understudy_rules::state::command::{Command, Outcome, Rejection};
-use understudy_types::{Feature, NodeId, WatchExt, unix_ms};
+use understudy_types::{NodeId, WatchExt, unix_ms};
 
 use crate::control::Core;
 use crate::error::ProposeError;
@@ -24,13 +24,8 @@ impl Core {
         if !self.peer_filter.is_trusted() {
             return Err(ProposeError::NoLeader);
         }
-        let version = self.applied.get().state.version;
-        command.check_version(version)?;
-        let command = match version.check(Feature::Operation) {
-            Ok(()) => Command::At { time_ms: unix_ms(), command: Box::new(command) },
-            // Older programs cannot read the time.
-            Err(_) => command,
-        };
+        command.check_version(self.applied.get().state.version)?;
+        let command = Command::At { time_ms: unix_ms(), command: Box::new(command) };
         let leader = Leadership::of(&self.raft.metrics().borrow_watched()).leader.ok_or(ProposeError::NoLeader)?;
         if leader == self.me {
             return self.write(command).await;

@@ -24,8 +24,8 @@ use crate::control::Core;
 use crate::error::ProposeError;
 use crate::timing;
 use crate::wire::{
-    AppendReply, AppendRequest, Ballot, BallotRequest, LEADER_KEY, Snapshot, SnapshotHead, TransferRequest, TypeConfig,
-    decode, encode,
+    AppendReply, AppendRequest, BallotRequest, LEADER_KEY, Snapshot, SnapshotHead, TransferRequest, TypeConfig, decode,
+    encode,
 };
 
 #[derive(Clone)]
@@ -203,8 +203,7 @@ impl Raft for RaftService {
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let handler = |ballot: Ballot| async move {
-            let query = ballot.into_request(self.core.stored.get().vote);
+        let handler = |query: BallotRequest| async move {
             self.core.network.check_candidate(&query).map_err(Status::unavailable)?;
             self.unless_stopped(self.core.raft.vote(query).await)
         };

@@ -207,7 +207,7 @@ impl TestCluster {
             members: self.addresses.iter().map(member).collect(),
             segment_size: SegmentSize::DEFAULT,
             settings: Settings::default(),
-            version: ClusterVersion::FIRST,
+            version: ClusterVersion::OLDEST,
             origin: None,
             access: None,
         }

@@ -1,6 +1,6 @@
 //! Type aliases for the consensus library, and the encoding of its messages.
 
-mod released;
+mod append_reply;
 
 use bytes::Bytes;
 use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf, WatchReceiverOf};
@@ -11,7 +11,7 @@ use understudy_rules::state::command::{Command, Outcome};
 
 use crate::state_machine::StateMachine;
 
-pub(crate) use released::{AppendReply, Ballot};
+pub(crate) use append_reply::AppendReply;
 
 openraft::declare_raft_types!(
     /// The log contains commands, and applying a command returns an outcome.

@@ -17,13 +17,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Request, Response, Status, Streaming};
 use understudy_api::error::RpcError;
+use understudy_api::internal;
 use understudy_api::internal::replication_server::ReplicationServer;
-use understudy_api::{internal, old_texts};
 use understudy_net::listen::Remote;
 use understudy_net::peer_identity::PeerIdentity;
 use understudy_net::stream_limit::{StreamLimit, StreamPermit};
 use understudy_rules::settings::Settings;
-use understudy_types::{Lsn, NodeId, TimelineHistory, WatchExt, WatchReceiverExt};
+use understudy_types::{Lsn, NodeId, OldRelease, TimelineHistory, WatchExt, WatchReceiverExt};
 use understudy_wal::Decoder;
 
 use crate::MESSAGE_BYTES_MAX;
@@ -175,7 +175,7 @@ impl<H: UpstreamHooks> ReplicationService<H> {
     }
 }
 
-/// The header that marks [`not_a_member`]. Servers before 0.5.0 do not send it.
+/// The header that marks [`not_a_member`].
 const NOT_A_MEMBER_HEADER: &str = "understudy-not-a-member";
 
 pub(crate) fn not_a_member(node: NodeId) -> Status {
@@ -187,7 +187,7 @@ pub(crate) fn not_a_member(node: NodeId) -> Status {
 }
 
 pub(crate) fn is_not_a_member(refusal: &Status) -> bool {
-    refusal.metadata().contains_key(NOT_A_MEMBER_HEADER) || old_texts::says_not_a_member(refusal.message())
+    refusal.metadata().contains_key(NOT_A_MEMBER_HEADER)
 }
 
 #[tonic::async_trait]
@@ -202,6 +202,9 @@ impl<H: UpstreamHooks> internal::replication_server::Replication for Replication
         let peer_identity = PeerIdentity::of(&request)?;
         let mut inbound = request.into_inner();
         let start = self.read_start(&mut inbound).await?;
+        if !start.restores_zeros {
+            return Err(Status::failed_precondition(OldRelease { peer: self.hooks.name_of(start.node) }.to_string()));
+        }
         if start.fetch.is_none() {
             self.wait_until_serving().await;
         }
@@ -246,7 +249,6 @@ impl<H: UpstreamHooks> internal::replication_server::Replication for Replication
             first_record: Some(Decoder::new(source.system_id, source.format.segment_size, &source.wal.history())),
             registration,
             is_fetch: start.fetch.is_some(),
-            omits_zeros: start.restores_zeros,
             hooks: Arc::clone(&self.hooks),
             wal: source.wal.clone(),
             appended,

@@ -101,8 +101,6 @@ pub(crate) struct Session<H: UpstreamHooks> {
     pub(crate) registration: Option<Registration<H>>,
     /// Whether the receiver is the winner of an election, which fetches the WAL that it lacks.
     pub(crate) is_fetch: bool,
-    /// Whether the standby gets only the headers of fillers.
-    pub(crate) omits_zeros: bool,
     pub(crate) hooks: Arc<H>,
     pub(crate) wal: Wal,
     /// The end of the WAL, including what is not flushed yet.
@@ -302,9 +300,7 @@ impl<H: UpstreamHooks> Session<H> {
 
     fn to_wire(&self, message: FromUpstream) -> internal::FromUpstream {
         let mut message = internal::FromUpstream::from(message);
-        if self.omits_zeros
-            && let Some(internal::from_upstream::Message::Data(data)) = &mut message.message
-        {
+        if let Some(internal::from_upstream::Message::Data(data)) = &mut message.message {
             omit_zeros(data, self.wal.segment_size());
         }
         message

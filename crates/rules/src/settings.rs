@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use understudy_types::keyword::spells;
-use understudy_types::{ClusterVersion, DurabilityLevel, SyncMode};
+use understudy_types::{DurabilityLevel, SyncMode};
 
 pub use self::error::SettingError;
 pub use self::foreign::{counterpart, counterparts, instead_of};
@@ -75,18 +75,6 @@ impl LinearizableReads {
 const REQUEST_ID_RETENTION_MIN_MS: u64 = 10 * 60 * 1_000;
 
 impl Settings {
-    /// Turns off what new clusters have by default but `version` does not allow, so that the defaults never prevent a
-    /// cluster with an older member.
-    pub fn limit_defaults_to(&mut self, version: ClusterVersion) {
-        for setting in &SETTINGS {
-            let old_default = setting.get(&Self::default());
-            let is_allowed = setting.feature.is_none_or(|feature| version.check(feature).is_ok());
-            if !is_allowed && setting.default() != old_default {
-                setting.set(self, &old_default).expect("every default is valid");
-            }
-        }
-    }
-
     /// Whether a failover may lose commits that are acknowledged at the default level.
     pub fn may_lose_commits(&self) -> bool {
         self.sync_mode == SyncMode::Async

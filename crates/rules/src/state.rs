@@ -13,6 +13,7 @@ pub mod command;
 pub mod event;
 mod member_kind;
 mod pinned_key;
+pub(crate) mod replay;
 pub mod rewind;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

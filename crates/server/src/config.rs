@@ -7,7 +7,6 @@
 //! that, the cluster state in Raft holds them.
 
 mod auto_join;
-mod encoding;
 mod file;
 mod initial_admin;
 mod listen;

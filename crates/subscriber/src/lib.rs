@@ -27,7 +27,6 @@ use tokio::time::Instant;
 use understudy_database::Database;
 use understudy_engine::Subscription;
 use understudy_member::node::NodeHandles;
-use understudy_types::Feature;
 use understudy_types::{SystemId, WatchExt};
 
 pub use self::live::{Worker, WorkerStatus, Workers};
@@ -57,10 +56,6 @@ impl Subscriber {
     pub fn consumer(&self, subscription: &Subscription) -> String {
         let process = self.node.view.with(|view| view.cluster.last_restarted_primary());
         format!("{}_{:x}", subscription.id, process.map_or(0, |process| process.get()))
-    }
-
-    fn can_resync(&self) -> bool {
-        self.node.view.with(|view| view.cluster.version).check(Feature::Resync).is_ok()
     }
 
     fn commit_deadline(&self) -> Instant {

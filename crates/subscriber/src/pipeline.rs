@@ -89,8 +89,7 @@ impl<'a> Pipeline<'a> {
         Some(self.pending.next().await?.inspect(|applied| self.pending_bytes -= applied.bytes))
     }
 
-    /// For `has_tally`, see [`Merge`].
-    pub fn queue(&mut self, arrival: Arrival, has_tally: bool, deadline: Instant) -> Result<(), WorkerError> {
+    pub fn queue(&mut self, arrival: Arrival, deadline: Instant) -> Result<(), WorkerError> {
         let mut receipts = Vec::new();
         let (steps, position, is_success) = match arrival {
             Arrival::Page(page) => {
@@ -106,8 +105,7 @@ impl<'a> Pipeline<'a> {
             }
         };
         let bytes = STEP_BYTES + steps.iter().map(|(_, changes)| STEP_BYTES + bytes_of(changes)).sum::<usize>();
-        let requests: Vec<WriteRequest> =
-            steps.into_iter().map(|step| self.request(step, receipts.clone(), has_tally)).collect();
+        let requests: Vec<WriteRequest> = steps.into_iter().map(|step| self.request(step, receipts.clone())).collect();
         let applied = AppliedArrival { cursor: self.cursor.clone(), position, is_success, bytes };
 
         let Self { database, engine, .. } = *self;
@@ -126,7 +124,7 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    fn request(&mut self, (to, changes): Step, receipts: Vec<Receipt>, has_tally: bool) -> WriteRequest {
+    fn request(&mut self, (to, changes): Step, receipts: Vec<Receipt>) -> WriteRequest {
         let from = std::mem::replace(&mut self.cursor, to.clone());
         let merge = Merge {
             name: self.worker.name.clone(),
@@ -136,7 +134,6 @@ impl<'a> Pipeline<'a> {
             to,
             changes,
             receipts,
-            has_tally,
         };
         WriteRequest { flow: Flow::Subscription(merge.id), ..WriteRequest::new(Action::Merge(Arc::new(merge))) }
     }

@@ -12,6 +12,7 @@ use understudy_client::{Client, Options, Security, parse_endpoint};
 use understudy_engine::Connection;
 use understudy_member::node::NodeConfig;
 use understudy_rules::access::Name;
+use understudy_types::decode::decode_text;
 use understudy_types::keyword::strip_prefix;
 use understudy_types::limits::{self, MEMBERS_MAX, PASSWORD_BYTES_MAX};
 use understudy_types::run_blocking;
@@ -116,11 +117,11 @@ pub fn read_password(path: &Path) -> io::Result<Zeroizing<String>> {
     }
     let mut bytes = Zeroizing::new(Vec::with_capacity(PASSWORD_FILE_BYTES_MAX + 1));
     File::open(path)?.take(PASSWORD_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-    let text = std::str::from_utf8(&bytes).ok().filter(|text| text.len() <= PASSWORD_FILE_BYTES_MAX);
-    let line = text.map(|text| text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']));
+    let text = decode_text(&bytes).ok().map(Zeroizing::new).filter(|_| bytes.len() <= PASSWORD_FILE_BYTES_MAX);
+    let line = text.as_ref().map(|text| text.trim_end_matches(['\r', '\n']));
     match line.filter(|line| (1..=PASSWORD_BYTES_MAX).contains(&line.len()) && !line.contains(['\r', '\n'])) {
         Some(line) => Ok(Zeroizing::new(line.to_owned())),
-        None => Err(io::Error::other(format!("expected one line of UTF-8 with 1 to {PASSWORD_BYTES_MAX} bytes"))),
+        None => Err(io::Error::other(format!("expected one line of text with 1 to {PASSWORD_BYTES_MAX} bytes"))),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Conversions between protobuf and the engine's types for subscriptions.
 
-use understudy_api::{convert, old_texts, v1};
+use understudy_api::{convert, v1};
 use understudy_engine::{
     Conflict, ConflictWrite, Connection, KeyChange, Receipt, Subscription, SubscriptionProgress,
     SubscriptionState as State,
@@ -18,10 +18,17 @@ const RESTORED: &str = "it belongs to the cluster from whose data this one was r
 pub fn stop_reason(cluster: SystemId, name: &ReplicationName, state: &State) -> Option<String> {
     let cause = match state {
         State::Enabled | State::Paused => return None,
-        State::Stopped(stored) => old_texts::without_unsafe_advice(stored),
+        State::Stopped(stored) => without_unsafe_advice(stored),
         State::Restored => RESTORED,
     };
     Some(format!("{cause}; to copy again, run `{}`", command_for(cluster, format!("subscription resync {name}"))))
+}
+
+/// The stored reason why a subscription has stopped, without the advice that earlier releases have put at its end. To follow that
+/// advice would delete the keys in other clusters, too.
+fn without_unsafe_advice(reason: &str) -> &str {
+    let advice = "drop the subscription, delete its keys here, and create it again";
+    reason.trim_end_matches(advice).trim_end_matches(", or ").trim_end_matches("; ")
 }
 
 /// Leaves the keys and the examples empty.

@@ -150,8 +150,7 @@ impl Task {
                 arrival = arrivals.next(), if has_room => match arrival.expect("only an error ends the stream") {
                     Ok(arrival) => {
                         self.note_arrival(&arrival);
-                        let has_tally = self.subscriber.can_resync();
-                        pipeline.queue(arrival, has_tally, self.subscriber.commit_deadline())?;
+                        pipeline.queue(arrival, self.subscriber.commit_deadline())?;
                     }
                     Err(worker_error) => break worker_error,
                 },

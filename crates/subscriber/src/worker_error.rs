@@ -131,9 +131,6 @@ impl Pauses {
 /// The error of a call to the source in one line. Advice that is meant for a client is left out or replaced.
 pub fn cause(error: &CallError, connection: &Connection) -> String {
     let text = one_line(&cut(&error.to_string(), CAUSE_CHARS_MAX));
-    if matches!(error, CallError::ServerTooOld { .. }) {
-        return "the source is too old for slots, or this is not its client port; update its servers".to_owned();
-    }
     let CallError::Refused(refusal @ RpcError { reason: Reason::Unauthenticated, .. }) = error else {
         return TlsSettingNames::SOURCE.reword(text.split("; try again").next().unwrap_or_default());
     };

@@ -3,7 +3,8 @@
 //! Samples can be added in any order. They are printed by metric, in the order of [`TABLE`], each metric with its help
 //! text and type. A metric without samples is not printed.
 //!
-//! The crate `prometheus-client` would rename released series: it prints the bucket `le="0.00005"` as `le="5e-05"`.
+//! Most samples are read at the scrape, and two ports show the same histograms under different names. An adapter to the registry of
+//! the crate `prometheus` would be as long as this code, and `prometheus-client` prints the bucket `le="0.00005"` as `le="5e-05"`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

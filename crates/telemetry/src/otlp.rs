@@ -15,6 +15,7 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SdkTracer, SdkTracerProvider, SpanData};
 use understudy_types::NodeId;
 use understudy_types::text::{TlsSettingNames, one_line};
+use url::{Position, Url};
 
 use crate::collector_http::{HttpCollector, LastFailure};
 use crate::instruments::Instruments;
@@ -50,43 +51,23 @@ fn explain(error: &str, endpoint: &str) -> String {
     one_line(&TLS_VARIABLES.reword(&without_secrets(error, endpoint)))
 }
 
-/// The parts of an endpoint that may hold a secret. The endpoint may lack a scheme, or be no valid URL.
-struct Secrets<'a> {
-    /// The user and the password.
-    credentials: Option<&'a str>,
-    /// The path and the query, in which some collectors take a token.
-    rest: Option<&'a str>,
+fn has_credentials(url: &Url) -> bool {
+    !url.username().is_empty() || url.password().is_some()
 }
 
-impl<'a> Secrets<'a> {
-    fn of(endpoint: &'a str) -> Self {
-        let endpoint = endpoint.trim();
-        let from_user = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
-
-        // A password may contain a slash that nobody has escaped. After a valid host and port, an `@` belongs to the path.
-        let authority = from_user.split(['/', '?']).next().unwrap_or_default();
-        let has_port = authority.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_ok());
-        let at = if has_port { authority.rfind('@') } else { from_user.rfind('@') };
-
-        let from_host = at.map_or(from_user, |at| &from_user[at + 1..]);
-        let rest = from_host.find(['/', '?']).map(|start| &from_host[start..]);
-        Self {
-            credentials: at.map(|at| &from_user[..at]),
-            rest: rest.filter(|rest| !["/", "/v1/traces"].contains(rest)),
-        }
-    }
-}
-
+/// Hides what `text` quotes of the credentials, the path and the query of `endpoint`, in which some collectors take a token.
+/// Nothing is shown of an endpoint that is no valid URL.
 fn without_secrets(text: &str, endpoint: &str) -> String {
-    let Secrets { credentials, rest } = Secrets::of(endpoint);
-    let mut text = text.to_owned();
-    if let Some(credentials) = credentials {
-        text = text.replace(&format!("{credentials}@"), "***@");
+    let endpoint = endpoint.trim().trim_end_matches('/');
+    let Some(url) = Url::parse(endpoint).ok().filter(Url::has_host) else { return text.replace(endpoint, "***") };
+
+    let credentials = if has_credentials(&url) { "***@" } else { "" };
+    let origin = format!("{}://{credentials}{}", url.scheme(), &url[Position::BeforeHost..Position::AfterPort]);
+    let rest = url[Position::BeforePath..].trim_end_matches('/');
+    match rest {
+        "" | "/v1/traces" => text.replace(endpoint, &(origin + rest)),
+        _ => text.replace(endpoint, &(origin + "/***")).replace(rest, "/***"),
     }
-    if let Some(rest) = rest {
-        text = text.replace(rest, "/***");
-    }
-    text
 }
 
 /// The kind of process that exports spans. It determines the attributes of the resource.
@@ -180,7 +161,7 @@ impl Export {
         let tracer = provider.tracer(SERVICE_NAME);
 
         tracing::info!(endpoint = %without_secrets(&endpoint, &endpoint), "exporting traces");
-        if Secrets::of(&endpoint).credentials.is_some() {
+        if Url::parse(&endpoint).is_ok_and(|url| has_credentials(&url)) {
             tracing::warn!("a password in the endpoint of traces logs nobody in; use OTEL_EXPORTER_OTLP_HEADERS");
         }
         Ok(Some(Self { provider, tracer, endpoint }))
@@ -272,8 +253,8 @@ mod tests {
     fn an_error_shows_no_secret_of_the_endpoint() {
         for (endpoint, shown) in [
             ("https://me:secret@host:4318", "https://***@host:4318"),
-            ("me:secret@host:4317", "***@host:4317"),
-            ("http://me:a secret/with?more@signs@host/", "http://***@host/"),
+            ("me:secret@host:4317", "***"),
+            ("http://me:a secret/with?more@signs@host/", "***/"),
             ("http://secret@host/v1/traces?key=secret", "http://***@host/***"),
             ("http://host:4318/in?user=me@example.org&key=secret", "http://host:4318/***"),
             ("https://host/receiver/secret", "https://host/***"),

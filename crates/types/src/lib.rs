@@ -10,6 +10,8 @@ mod blocking;
 mod clock;
 mod command;
 pub mod data_dir;
+pub mod decode;
+mod file_error;
 pub mod file_fault;
 mod global_id;
 mod id;
@@ -35,6 +37,7 @@ pub use backoff::Backoff;
 pub use blocking::run_blocking;
 pub use clock::Clock;
 pub use command::{command_for, quoted};
+pub use file_error::FileError;
 pub use global_id::{GlobalId, GlobalIdError};
 pub use id::{Generation, Incarnation, LeaseId, NodeId, ParseIdError, RequestId, SubscriptionId, SystemId};
 pub use level::{DurabilityLevel, ParseLevelError, ParseModeError, SyncMode};
@@ -47,7 +50,7 @@ pub use segment::{SegmentNo, SegmentSize, SegmentSizeError};
 pub use timeline::{ParseTimelineError, Span, TimelineHistory, TimelineHistoryError, TimelineId, TimelineSwitch};
 pub use token::{SessionToken, TokenError};
 pub use url::{Cloud, ParseRepositoryUrlError, RepositoryUrl};
-pub use version::{ClusterVersion, Feature, NotAllowedYet, ProgramTooOld};
+pub use version::{ClusterVersion, Feature, NotAllowedYet, OldRelease, ProgramTooOld};
 pub use watch::{WatchExt, WatchReceiverExt};
 
 /// Whole milliseconds, rounded down. Saturates at `u64::MAX`.

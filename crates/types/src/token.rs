@@ -93,7 +93,7 @@ impl SessionToken {
 
 impl fmt::Display for SessionToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.to_bytes().iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.to_bytes()))
     }
 }
 
@@ -101,15 +101,9 @@ impl FromStr for SessionToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let digit = |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-        let digits: Option<Vec<u8>> = text.as_bytes().iter().take(Self::BYTES * 2 + 1).map(digit).collect();
-        match digits {
-            Some(digits) if digits.len() == Self::BYTES * 2 => {
-                let bytes: Vec<u8> = digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect();
-                Self::from_bytes(&bytes)
-            }
-            Some(_) | None => Err(TokenError::Hex { shown: shown(text) }),
-        }
+        let mut bytes = [0; Self::BYTES];
+        hex::decode_to_slice(text, &mut bytes).map_err(|_| TokenError::Hex { shown: shown(text) })?;
+        Self::from_bytes(&bytes)
     }
 }
 

@@ -1,6 +1,5 @@
-//! Records a release, and builds the servers of earlier ones for the tests of an upgrade.
+//! Records a release, and builds the server of the last one for the tests of an upgrade.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
@@ -9,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use crate::cargo::{self, Profile};
 use crate::{files, prerequisites, test};
 
-/// The released commits, one on each line, oldest first.
+/// The commit of the last release, whose server runs beside this version.
 const COMMITS: &str = "released/commits.txt";
 const DEV_PROFILE: &str = "\n[profile.dev]\n";
 /// Pathspecs of git for the files whose behaviour is recorded.
@@ -32,8 +31,8 @@ const PRODUCT: [&str; 11] = [
 pub fn record(name: &str) -> Result<()> {
     let root = cargo::workspace_root();
     let commit = cargo::line(&mut git(&["rev-parse", "--verify", "--end-of-options", &format!("{name}^{{commit}}")]))?;
-    let recorded = commits()?;
-    ensure!(!recorded.contains(&commit), "{name} is recorded already; its data must stay as it was stored");
+    let data = format!("released/data/{commit:.7}.tar.zst");
+    ensure!(!root.join(&data).exists(), "{name} is recorded already; its data must stay as it was stored");
 
     let changed = cargo::output(git(&["diff", "--name-only", &commit, "--"]).args(PRODUCT))?;
     let added = cargo::output(git(&["ls-files", "--others", "--exclude-standard", "--"]).args(PRODUCT))?;
@@ -48,10 +47,9 @@ pub fn record(name: &str) -> Result<()> {
     let code = test::run(&options, &[("UNDERSTUDY_RELEASE", "1")])?;
     ensure!(code == ExitCode::SUCCESS, "this commit breaks an earlier release; mend that first");
 
-    let data = format!("released/data/{commit:.7}.tar.zst");
     let mut script = Command::new(root.join("released/write-data.sh"));
     cargo::checked(script.arg(options.profile().binary("understudy")).arg(root.join(&data)))?;
-    files::write(&root.join(COMMITS), &format!("{recorded}{commit}\n"), 0o644)?;
+    files::write(&root.join(COMMITS), &format!("{commit}\n"), 0o644)?;
 
     let options = test::Options { filters: vec!["released::data::replay".to_owned()], ..options };
     ensure!(
@@ -76,30 +74,10 @@ fn git(arguments: &[&str]) -> Command {
     git
 }
 
-fn commits() -> Result<String> {
-    files::read(&cargo::workspace_root().join(COMMITS))
-}
-
+/// The server of the last release. It is built once for a target directory and a profile.
 pub fn last_server(profile: Profile) -> Result<PathBuf> {
-    let commits = commits()?;
-    let last = commits.lines().last().with_context(|| format!("{COMMITS} is empty"))?;
-    server(last, profile, profile.build_command(&["understudy"]))
-}
-
-/// The servers of all other releases, oldest first, in the format of `PATH`.
-pub fn older_servers(profile: Profile) -> Result<OsString> {
-    let mut servers = Vec::new();
-    for commit in commits()?.lines().rev().skip(1) {
-        // These workspaces lack the features that the present one is built with.
-        let mut build = cargo::command(["build", "--workspace", "--bin", "understudy", "--profile", profile.name()]);
-        cargo::set_test_environment(&mut build);
-        servers.insert(0, server(commit, profile, build)?);
-    }
-    Ok(std::env::join_paths(servers)?)
-}
-
-/// Each server is built once for a target directory and a profile.
-fn server(commit: &str, profile: Profile, mut build: Command) -> Result<PathBuf> {
+    let commit = files::read(&cargo::workspace_root().join(COMMITS))?;
+    let commit = commit.trim();
     let dir = cargo::target_dir().join("earlier").join(profile.name());
     let server = dir.join(commit);
     if server.exists() {
@@ -113,6 +91,7 @@ fn server(commit: &str, profile: Profile, mut build: Command) -> Result<PathBuf>
     files::write(&manifest, &adapt_manifest(&files::read(&manifest)?, &present, commit)?, 0o644)?;
 
     // The shared build directory has most dependencies already. The binary goes elsewhere, so the present one stays.
+    let mut build = profile.build_command(&["understudy"]);
     build.env("CARGO_BUILD_BUILD_DIR", cargo::target_dir()).env("CARGO_TARGET_DIR", source.join("target"));
     // A release cannot be corrected for the lints of a later toolchain.
     build.env_remove(cargo::WORKSPACE_WRAPPER);

@@ -10,12 +10,7 @@ data:
   understudy.toml: |
     {{- include "understudy.toml" (include "understudy.serverSettings" .) | trim | nindent 4 }}
     {{- with (.Values.recovery).survivor }}
-    {{- /* A server before 0.4.0 that restarts during the upgrade would refuse this key. While such servers run, no recovery needs it. */}}
-    {{- $name := include "understudy.name" $ }}
-    {{- $runs := lookup "apps/v1" "StatefulSet" $.Release.Namespace $name | dig "status" "readyReplicas" 0 }}
-    {{- if or (not $runs) (lookup "v1" "ConfigMap" $.Release.Namespace $name | dig "data" "revision" "") }}
     survivor = {{ toJson . }}
-    {{- end }}
     {{- end }}
     {{- with .Values.restore }}
     {{- range $name, $value := dict "restore_from" .url "system_id" .systemId "restore_to_time" .toTime "restore_to_name" .toName }}

@@ -65,8 +65,6 @@ spec:
 ) }}
 
 {{- if not (or (.Values.standbyOf).url (.Values.recovery).stopped) }}
-{{- /* Servers before 0.3.0 do not remember which settings came from the values, and may have been down during `prepare`. */}}
-{{- $earlier := lookup "v1" "ConfigMap" .Release.Namespace (include "understudy.name" .) | dig "data" "cluster-settings" "" }}
 {{- /* A hook that Helm has given up on sees a later revision with a delay, and must not remove its members. Only an installation has no `prepare`. */}}
 {{- if not .Release.IsInstall }}
 {{- $_ := unset $wanted.members "remove" }}
@@ -76,8 +74,7 @@ spec:
   "root" .
   "suffix" "-configure"
   "events" "post-install,post-upgrade,post-rollback"
-  "wanted" (set (deepCopy $wanted) "rollout" (merge (dict "settings_file" "earlier-settings") $rollout))
-  "texts" (dict "earlier-settings" $earlier)
+  "wanted" (set (deepCopy $wanted) "rollout" $rollout)
 ) }}
 
 {{- /*

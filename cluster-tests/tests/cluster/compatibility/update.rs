@@ -1,4 +1,4 @@
-//! A cluster whose servers are updated one after the other. `cargo xtask test` builds the servers of the earlier releases.
+//! A cluster whose servers are updated one after the other. `cargo xtask test` builds the server of the last release.
 
 mod features;
 
@@ -14,7 +14,7 @@ use cluster_tests::requires::tool;
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::View;
 use understudy_client::{Client, Options as ClientOptions};
-use understudy_types::{ClusterVersion, Feature};
+use understudy_types::ClusterVersion;
 
 use crate::membership::members::at;
 
@@ -23,43 +23,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
 mod long {
     use super::*;
 
-    /// Oldest first, and without the last release.
-    fn older_servers() -> Result<Vec<PathBuf>> {
-        Ok(std::env::split_paths(&tool("older releases", "UNDERSTUDY_OLDER_RELEASES")?).collect())
-    }
-
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs last release"]
     async fn a_running_cluster_is_updated_and_fails_over_while_both_versions_run() -> Result<()> {
         update_from(tool("the last release", "UNDERSTUDY_LAST_RELEASE")?).await
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "needs last release"]
-    async fn a_non_voter_is_refused_until_all_members_are_updated() -> Result<()> {
-        let earlier = tool("the last release", "UNDERSTUDY_LAST_RELEASE")?;
-        crate::membership::non_voters::check_refused_until_upgraded(earlier).await
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "needs older releases"]
-    async fn a_cluster_of_the_first_release_refuses_new_features_until_it_is_updated() -> Result<()> {
-        update_from(older_servers()?.remove(0)).await
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "needs older releases"]
-    async fn a_cluster_of_each_later_release_is_updated() -> Result<()> {
-        for server in older_servers()?.into_iter().skip(1) {
-            update_from(server).await?;
-        }
-        Ok(())
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "needs older releases"]
-    async fn a_server_of_1eb85df_takes_a_file_and_remembers_it_after_its_upgrade() -> Result<()> {
-        crate::operations::apply::check_upgrade_without_record(older_servers()?.remove(2)).await
     }
 }
 
@@ -82,8 +49,7 @@ async fn update_from(earlier: PathBuf) -> Result<()> {
     scenario.cluster.wait_for("the newest version", WAIT_MAX, is_newest).await?;
     features::use_all(&writer, old).await?;
     features::use_forwarding(&scenario.cluster).await?;
-    let verify_interval = if verifies(released) { "1d" } else { "0" };
-    crate::storage::verify::check_upgraded(&scenario.cluster, verify_interval).await?;
+    crate::storage::verify::check_upgraded(&scenario.cluster, "1d").await?;
     scenario.verdict().await?;
     Ok(())
 }
@@ -92,15 +58,10 @@ async fn cluster_version(cluster: &Cluster) -> Result<ClusterVersion> {
     cluster.wait_for("a version", WAIT_MAX, |view| Some(ClusterVersion::new(view.latest()?.cluster_version))).await
 }
 
-fn verifies(version: ClusterVersion) -> bool {
-    version.check(Feature::Verification).is_ok()
-}
-
 /// The Raft leader decides a failover, so there is one under an old leader and one under a new leader.
 async fn update_with_failovers(scenario: &mut Scenario, released: ClusterVersion) -> Result<()> {
     let first = Roles::of(&scenario.cluster).await?.follower;
     crate::operations::doctor::gives_findings(&scenario.cluster).await?;
-    features::check_refused(&scenario.cluster).await.context("with an old primary")?;
     update(scenario, &first).await?;
     let primary = scenario.primary().await?;
     crash(scenario, &primary).await?;
@@ -114,23 +75,17 @@ async fn update_with_failovers(scenario: &mut Scenario, released: ClusterVersion
     switch_over(&scenario.cluster, &old).await?;
     let primary = Roles::of(&scenario.cluster).await?.follower;
     switch_over(&scenario.cluster, &primary).await?;
-    features::check_refused(&scenario.cluster).await.context("with a new primary")?;
     let report = scenario.cluster.client(&primary, ANSWER_TIMEOUT).verify().await?;
     ensure!(report.difference.is_none(), "{report:?}");
-    if verifies(released) {
-        ensure!(report.compared.len() == 3, "{report:?}");
-        ensure!(report.not_recorded.is_empty(), "{report:?}");
-    } else {
-        ensure!(report.compared.len() == 2, "{report:?}");
-        ensure!(report.skipped[0].name == old && report.not_recorded.contains("cluster version"), "{report:?}");
-    }
+    ensure!(report.compared.len() == 3, "{report:?}");
+    ensure!(report.not_recorded.is_empty(), "{report:?}");
     crash(scenario, &primary).await?;
     crate::operations::doctor::gives_findings(&scenario.cluster).await?;
     // A Raft election between the versions.
     let roles = Roles::of(&scenario.cluster).await?;
     crash(scenario, if roles.leader == old { &roles.primary } else { &roles.leader }).await?;
 
-    // The old server must be able to apply a value that only the new one can parse.
+    // The old server must apply what a new one proposes.
     let (new, old_client) =
         (scenario.cluster.client(&first, ANSWER_TIMEOUT), scenario.cluster.client(&old, ANSWER_TIMEOUT));
     new.set_settings(&[("history_retention", "1.5 hours")]).await?;

@@ -1,11 +1,8 @@
 //! Members that never vote: read replicas, and the spare of a single primary. The simulation has them under faults.
 
-use std::path::PathBuf;
-
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::node_client::{put_request, random_request_id};
-use cluster_tests::process::server_binary;
 use cluster_tests::view::{View, member};
 use cluster_tests::wait;
 use understudy_api::v1::Consistency;
@@ -180,32 +177,4 @@ async fn restarted_non_voters_answer_eventual_reads_without_a_primary() -> Resul
     cluster.start_node("c")?;
     wait_for_key(&cluster, "b", "key", Consistency::Eventual).await?;
     wait_for_key(&cluster, "c", "key", Consistency::Eventual).await
-}
-
-/// `earlier` is the server of a release without non-voters.
-pub async fn check_refused_until_upgraded(earlier: PathBuf) -> Result<()> {
-    let mut cluster = Cluster::start(&Options { binary: Some(earlier), ..Options::default() }.non_voter("r1")).await?;
-    cluster.launch_mut("r1").binary = server_binary()?;
-    cluster.start_node("r1")?;
-    cluster.exclude("r1");
-    cluster.wait_for_log("r1", "first upgrade every member").await?;
-
-    let added = cluster.client("n1", WAIT_MAX).add_member(cluster.peer_address("r1")).await;
-    ensure!(added.is_err(), "an old member has added a non-voter");
-    cluster.wait_for_log("r1", "refused to be added").await?;
-
-    for name in ["n1", "n2", "n3"] {
-        let status = cluster.client(name, WAIT_MAX).status().await?;
-        ensure!(member(&status, "r1").is_none(), "r1 has joined while {name} was old");
-        cluster.stop_node(name).await?;
-        cluster.launch_mut(name).binary = server_binary()?;
-        cluster.start_node(name)?;
-        cluster.wait_settled().await?;
-        cluster.wait_for_log("r1", "a non-voter needs cluster version 12").await?;
-    }
-
-    at(&cluster, &["status", "--wait-for", "r1", "--timeout", "60s"]).await?;
-    let status = cluster.client("n1", WAIT_MAX).status().await?;
-    ensure!(member(&status, "r1").is_some_and(|r1| r1.non_voter && !r1.voter), "{status:?}");
-    Ok(())
 }

@@ -2,14 +2,12 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::process::server_binary;
 use cluster_tests::view::View;
-use understudy_types::ClusterVersion;
 
 const UNCHANGED: &str = "no changes";
 
@@ -134,37 +132,5 @@ async fn neither_an_outdated_password_nor_a_closed_pipe_leaves_a_cluster_open() 
         ensure!(status.code() == Some(code), "{flags}: {status}");
     }
     expect(&cluster, &format!("{apply} --dry-run"), 0, UNCHANGED)?;
-    cluster.finish().await
-}
-
-/// `earlier` is a server that does not remember what files have set.
-pub async fn check_upgrade_without_record(earlier: PathBuf) -> Result<()> {
-    const FILE: &str = "
-        cluster.backup_keep = 3
-        access.enabled = true
-        users.admin = { roles = ['admin'], password_file = 'password' }
-        rollout.settings_file = 'installed'";
-    let binary = Some(earlier);
-    let (mut cluster, certificates) = Cluster::start_with_tls(&Options { binary, ..one_node() }).await?;
-    fs::copy(certificates.ca_file(), cluster.dir().join("ca"))?;
-    for (name, text) in [("file", FILE), ("password", "first"), ("installed", "sync_mode backup_keep")] {
-        write(&cluster, name, text)?;
-    }
-    expect(&cluster, "config set sync_mode=async --tls-ca ca", 0, "async")?;
-
-    let apply = "apply file --tls-ca ca --timeout 1min --user admin --password-file password";
-    expect(&cluster, &format!("{apply} --prepare"), 0, "from async to preferred")?;
-    expect(&cluster, apply, 0, "from 7 to 3")?;
-    expect(&cluster, apply, 0, UNCHANGED)?;
-
-    cluster.stop_node("n1").await?;
-    cluster.launch_mut("n1").binary = server_binary()?;
-    cluster.start_node("n1")?;
-    let is_raised = |view: &View| (view.answer("n1")?.cluster_version == ClusterVersion::NEWEST.get()).then_some(());
-    cluster.wait_for("the new cluster version", WAIT_MAX, is_raised).await?;
-    expect(&cluster, apply, 0, UNCHANGED)?;
-
-    write(&cluster, "file", "[cluster]")?;
-    expect(&cluster, apply, 0, "from 3 to 7")?;
     cluster.finish().await
 }

@@ -31,7 +31,7 @@ use understudy_net::dial::describe;
 use understudy_net::{Dialer, MemberChannel, Tuning};
 use understudy_rules::members::sources::is_new_backup_suspect;
 use understudy_rules::settings::Settings;
-use understudy_types::{Backoff, ClusterVersion, Feature, NodeName, TimelineId, WatchExt};
+use understudy_types::{Backoff, NodeName, TimelineId, WatchExt};
 
 use self::expiry::{Expiry, made_since_schedule};
 use super::archives;
@@ -198,10 +198,8 @@ impl Scheduler {
 
         let previous = repository.backups().await?.readable.pop().map(|backup| backup.node);
         let Some(view) = self.view_of_primary().await else { return Ok(()) };
-        // An earlier release would reuse a damaged file.
         let can_repair = |source: &v1::MemberStatus| {
-            ClusterVersion::new(source.newest_version).check(Feature::BackupChecks).is_ok()
-                && source.node_id.parse().is_ok_and(|node| !is_new_backup_suspect(&view.cluster, node))
+            source.node_id.parse().is_ok_and(|node| !is_new_backup_suspect(&view.cluster, node))
         };
         let sources: Vec<_> = backup_sources(&view, previous.as_ref()).into_iter().filter(can_repair).collect();
         if sources.is_empty() {

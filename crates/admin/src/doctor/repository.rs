@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use understudy_api::old_texts;
-use understudy_api::status::archive_error_kind;
 use understudy_api::v1::{self, ArchiveErrorKind, Finding};
 use understudy_backup::problem::Problem;
 use understudy_member::tasks::Task;
@@ -33,8 +31,14 @@ fn reported(text: &str, cause: &str) -> Problem {
 fn have_same_cause(one: &Problem, other: &Problem) -> bool {
     match (&one.cause, &other.cause) {
         (Some(one), Some(other)) => one == other,
-        (None, _) | (_, None) => old_texts::cause_of(&one.text) == old_texts::cause_of(&other.text),
+        (None, _) | (_, None) => cause_in(&one.text) == cause_in(&other.text),
     }
+}
+
+/// The cause of a problem of which there is only a text, such as the output of a command or the stored result of a check. Each
+/// task puts its own action and object before the same error.
+fn cause_in(problem: &str) -> &str {
+    problem.rsplit_once(": ").map_or(problem, |(_, cause)| cause)
 }
 
 impl<'a> Failures<'a> {
@@ -75,7 +79,7 @@ pub(super) async fn of(
     let mut failures = Failures::default();
     for node in nodes {
         let Some(archive) = &node.archive else { continue };
-        match archive_error_kind(archive) {
+        match archive.error_kind() {
             ArchiveErrorKind::Repository | ArchiveErrorKind::Command => {
                 let problem = reported(&archive.error, &archive.error_cause).context("WAL cannot be archived");
                 failures.add(Some(&node.answered_by), "archiving", problem);

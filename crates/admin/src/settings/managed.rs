@@ -6,8 +6,8 @@ use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_rules::state::command::Command;
+use understudy_types::WatchExt;
 use understudy_types::limits::ACCESS_BYTES_MAX;
-use understudy_types::{Feature, WatchExt};
 
 use super::{CHANGE, SET_TIMEOUT};
 use crate::Admin;
@@ -35,7 +35,6 @@ impl Admin {
             let applied = self.node.control.state().get();
             let state = &applied.state;
             permit.check(state)?;
-            state.version.check(Feature::Managed).map_err(|error| RpcError::not_ready(CHANGE, &error.to_string()))?;
             check_record_size(&state.managed, &entries)?;
 
             let command = Command::SetManaged { generation: state.generation, entries: entries.clone() };

@@ -1,7 +1,6 @@
 //! The state of the WAL archive and of the other background tasks, for `status` and the metrics.
 
 use understudy_api::convert::timestamp_from_millis;
-use understudy_api::status::{archive_error_kind, has_archive_command};
 use understudy_api::v1::{self, ArchiveErrorKind};
 use understudy_backup::archive::COMMAND_LOCATION;
 use understudy_backup::problem::Problem;
@@ -56,19 +55,12 @@ pub(super) fn task_problems(problems: &TaskProblems) -> Vec<v1::TaskProblem> {
 pub(crate) fn hide_commands(status: &mut v1::StatusResponse) {
     let hidden = |setting: &str| format!("{setting} fails or hangs (only an admin sees its output)");
     if let Some(archive) = &mut status.archive {
-        let is_command = has_archive_command(archive);
-        if is_command {
+        if archive.place_is_command {
             COMMAND_LOCATION.clone_into(&mut archive.place);
         }
 
-        let may_have_output = match archive_error_kind(archive) {
-            // The error of a command stays for a moment after the place has changed.
-            ArchiveErrorKind::Command => true,
-            // The text of an old server does not always show that a command is the source.
-            ArchiveErrorKind::Repository => is_command,
-            ArchiveErrorKind::Unspecified | ArchiveErrorKind::CommandForbidden => false,
-        };
-        if may_have_output {
+        // The error of a command stays for a moment after the place has changed.
+        if archive.error_kind() == ArchiveErrorKind::Command {
             archive.error = hidden("archive_command");
             archive.error_cause.clear();
         }

@@ -139,16 +139,3 @@ fn possible_loss(view: &NodeView) -> String {
         seen.report.wal.end.lsn,
     )
 }
-
-#[cfg(test)]
-mod tests {
-    use understudy_api::old_texts;
-
-    use super::*;
-
-    #[test]
-    fn an_old_command_recognizes_the_refusal_that_needs_consent() {
-        let loss = "n1 is away; it has more WAL";
-        assert_eq!(old_texts::possible_loss(&needs_consent(loss)), Some(loss));
-    }
-}

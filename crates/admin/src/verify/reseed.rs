@@ -9,10 +9,9 @@ use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_rules::access::Caller;
 use understudy_rules::members::reseed::{Plan, plan};
-use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::Command;
 use understudy_types::text::shown;
-use understudy_types::{Feature, NodeId, WatchExt, run_blocking};
+use understudy_types::{NodeId, WatchExt, run_blocking};
 
 use super::Verifier;
 use super::run::wait_until_shown;
@@ -41,7 +40,6 @@ impl Verifier {
         let Some(engine) = view.engine.clone().filter(|_| view.primary_of.is_some()) else {
             return Err(view.refusal(OPERATION));
         };
-        check_version(&view.cluster)?;
         let member = view.member_named(&parse_name(&request.name)?)?;
         let from = optional_name(&request.from)?.map(|name| view.member_named(&name)).transpose()?;
         // A view keeps the store open, and the seed may replace that of this node.
@@ -98,7 +96,6 @@ impl Verifier {
         loop {
             let state = self.node.view.with(|view| Arc::clone(&view.cluster));
             permit.check(&state)?;
-            check_version(&state)?;
             // Raft is asked even if there seems to be no order, because this node may not know of it yet.
             if state.reseed.as_ref().is_some_and(|order| order.node != member) {
                 return Ok(());
@@ -111,8 +108,4 @@ impl Verifier {
             }
         }
     }
-}
-
-fn check_version(state: &ClusterState) -> Result<(), RpcError> {
-    state.version.check(Feature::Verification).map_err(|error| RpcError::refused(OPERATION, &error.to_string()))
 }

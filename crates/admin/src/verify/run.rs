@@ -15,7 +15,7 @@ use understudy_rules::members::verification::{self, Verification};
 use understudy_rules::settings::format_ms;
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::Command;
-use understudy_types::{Feature, Generation, Lsn, NodeId, Position, WatchExt, millis, unix_ms};
+use understudy_types::{Generation, Lsn, NodeId, Position, WatchExt, millis, unix_ms};
 
 use super::comparison::{Comparison, DifferingRange, Group};
 use super::replica::MemberReplica;
@@ -184,7 +184,6 @@ impl Run {
                 }
             }
 
-            state.version.check(Feature::Verification).map_err(|error| error.to_string())?;
             if state.verification.as_ref().is_some_and(|last| last.position > self.held.at) {
                 return Err("a verification at a later position has ended first".to_owned());
             }

@@ -1,7 +1,6 @@
 //! The parts of a message as values, for code that repeats an error in other words. docs/reference/problems.md describes them.
 
 use super::{Reason, RpcError};
-use crate::old_texts;
 
 /// The metadata that tells a particular problem from others with the same reason.
 pub const KIND: &str = "kind";
@@ -33,7 +32,7 @@ impl RpcError {
     /// The message up to its advice. If the error does not name its advice, the last clause counts as that.
     pub fn without_advice(&self) -> &str {
         let problem = self.get(ADVICE).and_then(|advice| self.message.strip_suffix(advice)?.strip_suffix("; "));
-        problem.unwrap_or_else(|| old_texts::without_advice(&self.message))
+        problem.or_else(|| Some(self.message.rsplit_once("; ")?.0)).unwrap_or(&self.message)
     }
 
     /// Refuses `operation` only because it may lose acknowledged commits. `loss` says which ones, and `advice` how to accept that.
@@ -43,11 +42,7 @@ impl RpcError {
 
     /// What may be lost, if this is the refusal of a failover that `allow_data_loss` would permit.
     pub fn possible_loss(&self) -> Option<&str> {
-        match self.get(KIND) {
-            Some(DATA_LOSS) => self.get(CAUSE),
-            Some(_) => None,
-            None => old_texts::possible_loss(self),
-        }
+        self.get(CAUSE).filter(|_| self.get(KIND) == Some(DATA_LOSS))
     }
 }
 

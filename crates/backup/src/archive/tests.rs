@@ -2,7 +2,6 @@ use std::path::Path;
 
 use bytes::Bytes;
 use tokio::sync::watch::{Receiver, Sender};
-use understudy_api::old_texts;
 use understudy_engine::{Action, Clock, EngineConfig, SystemClock, Write};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::ClusterState;
@@ -270,8 +269,6 @@ async fn a_command_archives_until_it_succeeds() {
     assert_eq!(cause, None);
     assert_eq!(status.error_kind, ArchiveErrorKind::Command);
     // An old member hides the command and its output by these texts.
-    assert_eq!(old_texts::archive_error_kind(&error), ArchiveErrorKind::Command);
-    assert!(old_texts::is_command_location(&location(&settings).to_string()));
     assert!(error.contains("archive_command failed for 00000001.history: exit status: 1: cp: "), "{error}");
     assert_eq!(status.last_failed, "00000001.history");
     std::fs::create_dir(&target).expect("created");
@@ -301,7 +298,6 @@ async fn a_forbidden_command_is_not_run_and_the_node_follows_what_others_archive
     let status = node.wait("a failure", |status| status.failed > 0).await;
     assert_eq!(status.progress, Some(begun));
     assert_eq!(status.error_kind, ArchiveErrorKind::CommandForbidden);
-    assert_eq!(old_texts::archive_error_kind(&status.error.expect("a reason").text), status.error_kind);
 
     let heard = ArchiveProgress { reached: Position::new(TimelineId::FIRST, start(2)), ..begun };
     node.orders.send_modify(|order| order.plan.heard = Some(heard));

@@ -1,6 +1,6 @@
-use std::io;
 use std::path::PathBuf;
 
+use understudy_types::FileError;
 use understudy_types::Position;
 use understudy_types::text::with_causes;
 
@@ -21,8 +21,8 @@ pub enum BackupError {
         "the data of this node ends at {at}, which is not on the timeline history of the cluster: back up another node"
     )]
     OffHistory { at: Position },
-    #[error("cannot {action} {}: {source}", path.display())]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Io(#[from] FileError),
     /// Somebody removed files of the repository, or this process was suspended for a day.
     #[error(
         "{missing} files of the backup disappeared from {url}, or were found damaged, before it was complete, so it was \

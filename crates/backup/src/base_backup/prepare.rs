@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use understudy_rules::access::Access;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::HistoryEntry;
-use understudy_types::{ClusterVersion, Generation, Lsn, NodeName, Position, TimelineHistory};
+use understudy_types::{FileError, Generation, Lsn, NodeName, Position, TimelineHistory};
 use understudy_wal::Decoder;
 use understudy_wal::segment::{SegmentHeader, parse_segment_file_name};
 
@@ -31,7 +31,6 @@ pub struct BackupDetails {
     pub node: NodeName,
     /// From the cluster state.
     pub history: Vec<HistoryEntry>,
-    pub version: ClusterVersion,
     pub generation: Generation,
     /// The data of this node is suspect.
     pub is_suspect: bool,
@@ -89,7 +88,7 @@ impl PreparedBackup {
         checkpoint.wal = None;
         let wal = source.engine.wal();
         let manifest = BackupManifest {
-            format_version: BackupManifest::format_for(details.version, source.engine.store().has_metadata()),
+            format_version: BackupManifest::FORMAT_VERSION,
             id: backup_id(now_us),
             label: details.label,
             system_id: wal.system_id(),
@@ -168,10 +167,10 @@ fn copy_wal_prefix(
     let (segment, size) = source.segment_before(at);
     let Some(name) = segment.file_name().filter(|_| size > 0) else { return Ok(None) };
     let copy = dir.join(name);
-    let failed = |source: io::Error| BackupError::Io { action: "copy", path: segment.clone(), source };
+    let failed = |source| FileError::of("copy", &segment)(source);
     let copied = File::open(&segment).and_then(|file| io::copy(&mut file.take(size), &mut File::create(&copy)?));
     if copied.map_err(failed)? < size {
-        return Err(failed(io::ErrorKind::UnexpectedEof.into()));
+        return Err(failed(io::ErrorKind::UnexpectedEof.into()).into());
     }
 
     let wal = source.engine.wal();

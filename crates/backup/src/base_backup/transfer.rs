@@ -17,6 +17,7 @@ use tokio_util::io::ReaderStream;
 use tonic::Status;
 use understudy_engine::{Clock, SystemClock};
 use understudy_rules::access::Access;
+use understudy_types::FileError;
 
 use super::batches::{Batches, CheckedFile};
 use super::create::TransferProgress;
@@ -80,7 +81,7 @@ pub async fn send_backup<M>(
                 progress.send_modify(|progress| progress.reuse(size));
                 continue;
             }
-            let failed = |source| BackupError::Io { action: "read", path: path.clone(), source };
+            let failed = |source| FileError::of("read", &path)(source);
             send(Piece::File { digest: Some(digest), size }).await?;
             let mut chunks = ReaderStream::with_capacity(File::open(&path).await.map_err(failed)?, CHUNK_BYTES);
             while let Some(chunk) = chunks.next().await {
@@ -114,7 +115,7 @@ pub async fn receive_backup(
     mut pieces: impl Stream<Item = Result<Piece, BackupError>> + Unpin,
     mut stored: impl FnMut() -> io::Result<()>,
 ) -> Result<BackupManifest, BackupError> {
-    let failed = |source| BackupError::Io { action: "write", path: spool.to_owned(), source };
+    let failed = |source| FileError::of("write", spool)(source);
     let mut stores: JoinSet<Result<(), RepositoryError>> = JoinSet::new();
     while let Some(piece) = pieces.next().await {
         let Piece::File { digest, size } = piece? else {

@@ -8,16 +8,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::repository::RepositoryError;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use understudy_rules::state::HistoryEntry;
 use understudy_types::data_dir::FETCHED;
-use understudy_types::{SegmentNo, TimelineId, run_blocking};
+use understudy_types::{FileError, SegmentNo, TimelineId, run_blocking};
 use understudy_wal::{RealFiles, read_file};
 
 use super::error::ArchiveError;
-use crate::repository::{RepositoryError, history_file_name, latest_of};
+use crate::repository::{history_file_name, latest_of};
 use crate::shell;
 
 /// The archive may lack the history of a timeline, because its primary was lost soon. A later one contains it.
@@ -109,7 +110,7 @@ impl<'a> RestoreCommand<'a> {
     /// Returns the content of a file, or why the archive does not have it.
     pub async fn run(&self, name: &str) -> Result<Result<Bytes, String>, ArchiveError> {
         let path = self.file.display().to_string();
-        self.remove().await.map_err(RepositoryError::io("remove", &self.file))?;
+        self.remove().await.map_err(FileError::of("remove", &self.file)).map_err(RepositoryError::from)?;
         let values = [('p', path.as_str()), ('f', name), ('r', self.oldest.as_str())];
         let ended = match self.time_max {
             Some(time_max) => timeout(time_max, shell::run(self.command, &values))
@@ -132,10 +133,10 @@ impl<'a> RestoreCommand<'a> {
         }
         let file = self.file.clone();
         let content = run_blocking(move || read_file(&RealFiles, &file)).await;
-        let content = content.map_err(RepositoryError::io("read", &self.file))?;
+        let content = content.map_err(FileError::of("read", &self.file)).map_err(RepositoryError::from)?;
         let content =
             content.ok_or_else(|| self.failed(name, format!("it returned 0, but did not create {path} (%p)")))?;
-        self.remove().await.map_err(RepositoryError::io("remove", &self.file))?;
+        self.remove().await.map_err(FileError::of("remove", &self.file)).map_err(RepositoryError::from)?;
         Ok(Ok(content.into()))
     }
 

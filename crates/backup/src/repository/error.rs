@@ -1,8 +1,8 @@
 //! The errors of a repository. Each of them names the object by its URL.
 
 use std::io;
-use std::path::{Path, PathBuf};
 
+use understudy_types::FileError;
 use understudy_types::ParseRepositoryUrlError;
 
 use super::lineage::ClusterSummary;
@@ -67,14 +67,8 @@ pub enum RepositoryError {
     DamagedAccess { object: String, reason: String },
     #[error("{object} does not exist")]
     Missing { object: String },
-    #[error("cannot {action} {}: {source}", path.display())]
-    Io {
-        /// A verb.
-        action: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
 }
 
 fn clusters(found: &[ClusterSummary]) -> String {
@@ -123,11 +117,5 @@ impl RepositoryError {
     /// Whether a request has failed, so that nothing is known about the content.
     pub fn is_unread(&self) -> bool {
         matches!(self, Self::Store { .. } | Self::Offline { .. })
-    }
-
-    /// For `map_err`: adds the operation and the path to an IO error of a local file.
-    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        let path = path.to_owned();
-        move |source| Self::Io { action, path, source }
     }
 }

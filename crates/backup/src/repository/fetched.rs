@@ -3,6 +3,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use understudy_types::FileError;
 
 use super::store::Store;
 use super::{Encryption, Repository, RepositoryError, StoredTimelines};
@@ -10,7 +11,7 @@ use super::{Encryption, Repository, RepositoryError, StoredTimelines};
 impl Repository {
     /// New segments and timeline histories go to `dir`, which must exist. They are not encrypted there.
     pub(crate) fn keeping_wal_in(self, dir: &Path) -> Result<Self, RepositoryError> {
-        let dir = dir.canonicalize().map_err(RepositoryError::io("find", dir))?;
+        let dir = dir.canonicalize().map_err(FileError::of("find", dir))?;
         let fetched = Self::open(&format!("file://{}", dir.display()), self.system_id, Encryption::default())?;
         Ok(Self { fetched: Some(Arc::new(fetched)), ..self })
     }

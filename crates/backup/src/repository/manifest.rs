@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use understudy_rules::members::sources::SuspectBackups;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::HistoryEntry;
-use understudy_types::{ClusterVersion, Feature, Generation, NodeName, Position, SegmentSize, SystemId};
+use understudy_types::{Generation, NodeName, Position, SegmentSize, SystemId};
 
 use super::checks::Fingerprint;
 use super::error::RepositoryError;
@@ -66,14 +66,8 @@ pub struct BackupManifest {
 }
 
 impl BackupManifest {
-    /// The newest format that this version reads.
+    /// The format of new backups. Format 1 has the same fields, and a store without metadata.
     pub const FORMAT_VERSION: u32 = 2;
-
-    /// The format of a new backup. Both formats have the same fields. Format 2 makes older binaries refuse a backup whose
-    /// store they cannot open, or whose later WAL they would take for damaged.
-    pub fn format_for(version: ClusterVersion, store_has_metadata: bool) -> u32 {
-        if store_has_metadata || version.check(Feature::Transactions).is_ok() { 2 } else { 1 }
-    }
 
     /// All files that the backup needs.
     pub fn contents(&self) -> impl Iterator<Item = &FileEntry> {

@@ -15,6 +15,7 @@ use object_store::GetResultPayload;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::{Elapsed, Stream, StreamExt};
+use understudy_types::FileError;
 
 use super::checks::Fingerprint;
 use super::compression::{encoder, level_for};
@@ -132,23 +133,21 @@ impl Repository {
         replaces: bool,
     ) -> Result<PutOutcome, Failure> {
         let cipher = self.store.cipher_for_writes().await?;
-        let size = file.metadata().map_err(RepositoryError::io("read", file))?.len();
+        let size = file.metadata().map_err(FileError::of("read", file)).map_err(RepositoryError::from)?.len();
         let part_bytes = PART_BYTES.max(usize::try_from(size / PARTS_MAX).unwrap_or(PART_BYTES));
         let (parts, received) = mpsc::channel(1);
         let source = file.to_owned();
         let reading = tokio::task::spawn_blocking(move || {
-            compress_file(&source, expected, &cipher, part_bytes, &parts).map_err(RepositoryError::io("read", &source))
+            compress_file(&source, expected, &cipher, part_bytes, &parts).map_err(FileError::of("read", &source))
         });
         let uploading = self.upload_parts(digest, replaces, received, async {
             match reading.await {
                 Ok(Ok(true)) => Ok(()),
-                Ok(Ok(false)) => Err(RepositoryError::Io {
-                    action: "back up",
-                    path: file.to_owned(),
-                    source: io::Error::other("its content has changed"),
-                }),
-                Ok(Err(error)) => Err(error),
-                Err(error) => Err(RepositoryError::io("read", file)(error.into())),
+                Ok(Ok(false)) => {
+                    Err(FileError::of("back up", file)(io::Error::other("its content has changed")).into())
+                }
+                Ok(Err(error)) => Err(RepositoryError::from(error)),
+                Err(error) => Err(FileError::of("read", file)(error.into()).into()),
             }
         });
         uploading.await
@@ -216,10 +215,10 @@ impl Repository {
         let download = self.open_object(digest).await?;
         let target = to.to_owned();
         run_blocking(move || {
-            let mut file = File::create(&target).map_err(RepositoryError::io("create", &target))?;
-            let write = |bytes: &[u8]| file.write_all(bytes).map_err(RepositoryError::io("write", &target));
+            let mut file = File::create(&target).map_err(FileError::of("create", &target))?;
+            let write = |bytes: &[u8]| Ok(file.write_all(bytes).map_err(FileError::of("write", &target))?);
             let written =
-                download.unpack(write).and_then(|()| file.sync_all().map_err(RepositoryError::io("sync", &target)));
+                download.unpack(write).and_then(|()| Ok(file.sync_all().map_err(FileError::of("sync", &target))?));
             if written.is_err()
                 && let Err(error) = std::fs::remove_file(&target)
             {

@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::path::Path;
 
 use understudy_rules::succession::Intent;
+use understudy_types::FileError;
 use understudy_types::Lsn;
 use understudy_types::data_dir::FETCHED_WAL;
 use understudy_wal::files::{Files, RealFiles};
@@ -47,7 +48,7 @@ pub(super) fn keep_outside(
         return Ok(repository);
     }
     if request.restore_command.is_some() {
-        RealFiles.create_dir_all(&dir).map_err(RestoreError::io("create", &dir))?;
+        RealFiles.create_dir_all(&dir).map_err(FileError::of("create", &dir))?;
     }
     Ok(if dir.exists() { repository.keeping_wal_in(&dir)? } else { repository })
 }
@@ -55,7 +56,7 @@ pub(super) fn keep_outside(
 /// Removes the WAL of [`keep_outside`] once it is replayed. Blocks on IO.
 pub(super) fn remove_kept(data_dir: &Path) -> Result<(), RestoreError> {
     let dir = data_dir.join(FETCHED_WAL);
-    remove_tree(&dir).map_err(RestoreError::io("remove", &dir))
+    Ok(remove_tree(&dir).map_err(FileError::of("remove", &dir))?)
 }
 
 async fn store_histories<'a>(

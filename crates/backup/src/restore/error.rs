@@ -1,12 +1,11 @@
 //! Why a restore is refused or fails.
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use understudy_engine::{BeginTimelineError, EngineFailure, OpenError, ReadError, ReceiveError, StopError};
 use understudy_store::StoreError;
 use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
-use understudy_types::{Lsn, NodeName, RestorePointName, SystemId, TimelineId};
+use understudy_types::{FileError, Lsn, NodeName, RestorePointName, SystemId, TimelineId};
 use understudy_wal::WalError;
 
 use super::target::Target;
@@ -151,14 +150,8 @@ pub enum RestoreError {
          another disk", path.display()
     )]
     Space { path: PathBuf, needed_bytes: u64, free_bytes: u64 },
-    #[error("cannot {action} {}: {source}", path.display())]
-    Io {
-        /// A verb.
-        action: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
     #[error("cannot choose a system id: {0}")]
     Random(String),
     #[error("cannot open the restored store")]
@@ -205,12 +198,6 @@ impl RestoreError {
             return Some(end.lsn);
         }
         if let Self::Archive(ArchiveError::DamagedSegment { lsn, .. }) = self { Some(*lsn) } else { None }
-    }
-
-    /// For `map_err`: adds the operation and the path to an IO error.
-    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        let path = path.to_owned();
-        move |source| Self::Io { action, path, source }
     }
 }
 

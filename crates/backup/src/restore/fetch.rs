@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::{StreamExt, stream};
 use tokio::sync::watch;
 use understudy_store::check_files;
+use understudy_types::FileError;
 use understudy_types::data_dir::{STORE, WAL, WAL_PREFIX};
 use understudy_types::run_blocking;
 use understudy_types::text::with_causes;
@@ -64,9 +65,9 @@ pub(crate) async fn fetch_any(
 
         // Files of different backups may have the same name.
         let (store, prefix) = (data_dir.join(STORE), data_dir.join(WAL_PREFIX));
-        fs::remove_dir_all(&store).map_err(RestoreError::io("remove", &store))?;
+        fs::remove_dir_all(&store).map_err(FileError::of("remove", &store))?;
         remove_if_present(&prefix)?;
-        RealFiles.sync_dir(data_dir).map_err(RestoreError::io("sync", data_dir))?;
+        RealFiles.sync_dir(data_dir).map_err(FileError::of("sync", data_dir))?;
         *journal = begin(data_dir, request, plan, journal.data.access.clone(), journal.stage, &journal.regained)?;
     }
 }
@@ -138,7 +139,7 @@ impl Skipped {
 async fn fetch(plan: &Plan, data_dir: &Path, progress: &watch::Sender<RestoreProgress>) -> Result<(), RestoreError> {
     let (backup, repository) = (&plan.backup, &plan.repository);
     let (store, prefix) = (data_dir.join(STORE), data_dir.join(WAL_PREFIX));
-    RealFiles.create_dir_all(&store).map_err(RestoreError::io("create", &store))?;
+    RealFiles.create_dir_all(&store).map_err(FileError::of("create", &store))?;
     let files = backup.files.iter().map(|file| (file, store.join(&file.name)));
     let mut files: Vec<_> = files.chain(backup.wal_prefix.iter().map(|file| (file, prefix.clone()))).collect();
     if let Some((file, _)) = files.iter().find(|(file, _)| !is_plain(&file.name)) {
@@ -154,7 +155,7 @@ async fn fetch(plan: &Plan, data_dir: &Path, progress: &watch::Sender<RestorePro
         // A file gets its name when it is complete.
         let part = path.with_file_name(format!("{}.part", file.name));
         repository.get_object(file.digest, &part).await?;
-        fs::rename(&part, &path).map_err(RestoreError::io("rename", &part))?;
+        fs::rename(&part, &path).map_err(FileError::of("rename", &part))?;
         progress.send_modify(|progress| progress.done += file.size);
         Ok::<_, RestoreError>(())
     });
@@ -166,7 +167,7 @@ async fn fetch(plan: &Plan, data_dir: &Path, progress: &watch::Sender<RestorePro
         ready(outcome.and(fetched))
     };
     fetching.fold(Ok(()), note).await?;
-    RealFiles.sync_dir(&store).map_err(RestoreError::io("sync", &store))?;
+    RealFiles.sync_dir(&store).map_err(FileError::of("sync", &store))?;
 
     // A digest also vouches for a file that was damaged before an earlier release backed it up.
     match run_blocking(move || check_files(&store, || false)).await {
@@ -189,7 +190,7 @@ async fn fetch(plan: &Plan, data_dir: &Path, progress: &watch::Sender<RestorePro
 
 fn remove_if_present(path: &Path) -> Result<(), RestoreError> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(RestoreError::io("remove", path)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(FileError::of("remove", path)(error).into()),
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -200,7 +201,7 @@ fn size_of(files: &[(&FileEntry, PathBuf)]) -> u64 {
 
 fn check_space(data_dir: &Path, missing_bytes: u64) -> Result<(), RestoreError> {
     let found = rustix::fs::statvfs(data_dir)
-        .map_err(|error| RestoreError::io("get the free space of", data_dir)(error.into()))?;
+        .map_err(|error| FileError::of("get the free space of", data_dir)(error.into()))?;
     let free_bytes = found.f_bavail.saturating_mul(found.f_frsize);
     let needed_bytes = missing_bytes + RESERVE_BYTES;
     if needed_bytes <= free_bytes {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use understudy_rules::access::{Access, Change};
 use understudy_rules::state::rewind::{Cause, Rewind};
 use understudy_types::data_dir::{RESTORING, State, WAL_WATERMARK};
-use understudy_types::{Position, SystemId, TimelineId};
+use understudy_types::{FileError, Position, SystemId, TimelineId};
 use understudy_wal::files::{Files, RealFiles};
 use understudy_wal::placement;
 
@@ -57,7 +57,7 @@ pub(crate) fn is_fetched(data_dir: &Path) -> bool {
 
 /// Reads the journal of a restore that was interrupted or has paused; `None` if the directory is empty.
 pub(crate) fn find_begun(data_dir: &Path, request: &Request) -> Result<Option<Journal>, RestoreError> {
-    let listing = placement::list(data_dir).map_err(RestoreError::io("list", data_dir))?;
+    let listing = placement::list(data_dir).map_err(FileError::of("list", data_dir))?;
     if listing.has(RESTORING) {
         let journal = read_journal(data_dir)?;
         let may_continue = match journal.stage {
@@ -171,20 +171,20 @@ pub(crate) fn begin(
 
 pub(crate) fn read_journal(data_dir: &Path) -> Result<Journal, RestoreError> {
     let path = data_dir.join(RESTORING);
-    let text = fs::read(&path).map_err(RestoreError::io("read", &path))?;
-    parse_description(&text).map_err(RestoreError::io("read", &path))
+    let text = fs::read(&path).map_err(FileError::of("read", &path))?;
+    Ok(parse_description(&text).map_err(FileError::of("read", &path))?)
 }
 
 pub(crate) fn write_journal(data_dir: &Path, journal: &Journal) -> Result<(), RestoreError> {
     let path = data_dir.join(RESTORING);
-    write_description(&path, journal, !journal.access().is_unused()).map_err(RestoreError::io("write", &path))
+    Ok(write_description(&path, journal).map_err(FileError::of("write", &path))?)
 }
 
 /// Forgets the restore, because the data belongs to a new cluster.
 pub fn remove_journal(data_dir: &Path) -> Result<(), RestoreError> {
     let path = data_dir.join(RESTORING);
     match RealFiles.remove(&path).and_then(|()| RealFiles.sync_dir(data_dir)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(RestoreError::io("remove", &path)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(FileError::of("remove", &path)(error).into()),
         Ok(()) | Err(_) => Ok(()),
     }
 }

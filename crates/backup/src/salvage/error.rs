@@ -1,9 +1,9 @@
 //! Why nothing can be salvaged. Damage is no error here, but a [loss](super::Salvage::losses).
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use understudy_store::StoreError;
+use understudy_types::FileError;
 
 use crate::lock::LockError;
 
@@ -13,21 +13,8 @@ pub enum SalvageError {
     NoData { path: PathBuf },
     #[error(transparent)]
     Lock(#[from] LockError),
-    #[error("cannot {action} {}: {source}", path.display())]
-    Io {
-        /// A verb.
-        action: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
     #[error("cannot salvage the data")]
     Store(#[from] StoreError),
-}
-
-impl SalvageError {
-    pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        let path = path.to_owned();
-        move |source| Self::Io { action, path, source }
-    }
 }

@@ -1,9 +1,8 @@
 //! Why an attempt to receive a seed failed.
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use understudy_types::{Position, SystemId};
+use understudy_types::{FileError, Position, SystemId};
 use understudy_wal::WalError;
 
 /// The caller retries after a pause in every case, if possible from another source. Received files are kept.
@@ -46,18 +45,12 @@ pub enum SeedError {
         path.display()
     )]
     Space { path: PathBuf, needed_bytes: u64, free_bytes: u64 },
-    #[error("cannot {action} {}: {source}", path.display())]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Io(#[from] FileError),
     #[error("cannot create the WAL of the seed: {0}")]
     Wal(#[from] WalError),
     #[error("the seed was cancelled")]
     Cancelled,
 }
 
-impl SeedError {
-    /// For `map_err`.
-    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SeedError {
-        let path = path.to_owned();
-        move |source| SeedError::Io { action, path, source }
-    }
-}
+impl SeedError {}

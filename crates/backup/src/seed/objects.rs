@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use tokio_util::sync::CancellationToken;
+use understudy_types::FileError;
 
 use super::digest::{Algorithm, hash_file, is_table_file};
 use super::error::SeedError;
@@ -49,7 +50,7 @@ impl Plan {
 impl Objects {
     pub(crate) fn open(seed_dir: &Path) -> Result<Self, SeedError> {
         let dir = seed_dir.join("objects");
-        fs::create_dir_all(&dir).map_err(SeedError::io("create", &dir))?;
+        fs::create_dir_all(&dir).map_err(FileError::of("create", &dir))?;
         Ok(Self { dir })
     }
 
@@ -93,12 +94,12 @@ impl Objects {
 
     fn prune(&self, wanted: &BTreeSet<Digest>) -> Result<(), SeedError> {
         let keep: BTreeSet<String> = wanted.iter().map(ToString::to_string).collect();
-        let list = SeedError::io("list", &self.dir);
+        let list = FileError::of("list", &self.dir);
         let names: io::Result<Vec<_>> = fs::read_dir(&self.dir).and_then(|entries| entries.collect());
         for entry in names.map_err(list)? {
             let name = entry.file_name().to_string_lossy().into_owned();
             if !keep.contains(name.strip_suffix(".part").unwrap_or(&name)) {
-                fs::remove_file(entry.path()).map_err(SeedError::io("remove", &entry.path()))?;
+                fs::remove_file(entry.path()).map_err(FileError::of("remove", &entry.path()))?;
             }
         }
         Ok(())
@@ -134,7 +135,7 @@ impl Objects {
                 match fs::hard_link(&path, &target) {
                     Ok(()) => {}
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    Err(source) => return Err(SeedError::io("link", &target)(source)),
+                    Err(source) => return Err(FileError::of("link", &target)(source).into()),
                 }
             }
         }
@@ -167,33 +168,33 @@ impl Objects {
             if cancel.is_cancelled() {
                 return Err(SeedError::Cancelled);
             }
-            hasher.map_err(SeedError::io("read", &part))?.finish() == digest
+            hasher.map_err(FileError::of("read", &part))?.finish() == digest
         };
         if !fits {
-            fs::remove_file(&part).map_err(SeedError::io("remove", &part))?;
+            fs::remove_file(&part).map_err(FileError::of("remove", &part))?;
             return Ok(0);
         }
         sync_file(&part)?;
-        fs::rename(&part, &whole).map_err(SeedError::io("rename", &part))?;
+        fs::rename(&part, &whole).map_err(FileError::of("rename", &part))?;
         Ok(size)
     }
 
     fn make_empty(&self, part: &Path, whole: &Path) -> Result<u64, SeedError> {
-        File::create(part).map_err(SeedError::io("create", part))?;
-        fs::rename(part, whole).map_err(SeedError::io("rename", part))?;
+        File::create(part).map_err(FileError::of("create", part))?;
+        fs::rename(part, whole).map_err(FileError::of("rename", part))?;
         Ok(0)
     }
 
     /// Creates a store in `dir` from the files of `manifest` and syncs it. Table files are linked; the others are
     /// copied, because RocksDB may write to them. Blocks on IO.
     pub(crate) fn assemble(&self, manifest: &Manifest, dir: &Path) -> Result<(), SeedError> {
-        fs::create_dir_all(dir).map_err(SeedError::io("create", dir))?;
+        fs::create_dir_all(dir).map_err(FileError::of("create", dir))?;
         for file in &manifest.files {
             let (object, target) = (self.path(file.digest), dir.join(&file.name));
             if is_table_file(&target) {
-                fs::hard_link(&object, &target).map_err(SeedError::io("link", &target))?;
+                fs::hard_link(&object, &target).map_err(FileError::of("link", &target))?;
             } else {
-                fs::copy(&object, &target).map_err(SeedError::io("write", &target))?;
+                fs::copy(&object, &target).map_err(FileError::of("write", &target))?;
             }
             sync_file(&target)?;
         }
@@ -202,11 +203,11 @@ impl Objects {
 }
 
 pub(crate) fn sync_file(path: &Path) -> Result<(), SeedError> {
-    File::open(path).and_then(|file| file.sync_all()).map_err(SeedError::io("sync", path))
+    Ok(File::open(path).and_then(|file| file.sync_all()).map_err(FileError::of("sync", path))?)
 }
 
 pub(crate) fn sync_dir(path: &Path) -> Result<(), SeedError> {
-    File::open(path).and_then(|dir| dir.sync_all()).map_err(SeedError::io("sync", path))
+    Ok(File::open(path).and_then(|dir| dir.sync_all()).map_err(FileError::of("sync", path))?)
 }
 
 #[cfg(test)]

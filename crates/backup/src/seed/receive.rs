@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use understudy_net::Dialer;
 use understudy_types::data_dir::{SEED, SEED_NEW, STORE, WAL};
-use understudy_types::{Lsn, NodeId, Position, SegmentSize, SystemId, TimelineHistory, WatchExt, millis};
+use understudy_types::{FileError, Lsn, NodeId, Position, SegmentSize, SystemId, TimelineHistory, WatchExt, millis};
 use understudy_wal::files::RealFiles;
 use understudy_wal::{WalConfig, seeded};
 
@@ -101,9 +101,7 @@ pub async fn receive_seed(
     let (config, at) = (attempt.config.clone(), manifest.at);
     let listed = Arc::clone(&manifest);
     let wal = blocking(move || create_data(&config, &listed, &objects)).await?;
-    if attempt.offers_older_wal {
-        older_wal::receive(&mut attempt, &manifest, &wal).await?;
-    }
+    older_wal::receive(&mut attempt, &manifest, &wal).await?;
     let status = attempt.status.get();
     let elapsed_ms = began.elapsed().as_millis();
     attempt.finish().await;
@@ -127,10 +125,10 @@ fn resume_lsn(seed_dir: &Path, source: &str) -> Lsn {
 }
 
 fn save_resume_lsn(seed_dir: &Path, source: &str, lsn: Lsn) -> Result<(), SeedError> {
-    fs::create_dir_all(seed_dir).map_err(SeedError::io("create", seed_dir))?;
+    fs::create_dir_all(seed_dir).map_err(FileError::of("create", seed_dir))?;
     // This file is only a hint, so it is not synced.
     let path = seed_dir.join("source");
-    fs::write(&path, format!("{lsn} {source}\n")).map_err(SeedError::io("write", &path))
+    Ok(fs::write(&path, format!("{lsn} {source}\n")).map_err(FileError::of("write", &path))?)
 }
 
 async fn blocking<T: Send + 'static>(
@@ -152,7 +150,7 @@ fn create_data(config: &SeedConfig, manifest: &Manifest, objects: &Objects) -> R
     let seed_dir = config.data_dir.join(SEED);
     let new = config.data_dir.join(SEED_NEW);
     if new.exists() {
-        fs::remove_dir_all(&new).map_err(SeedError::io("remove", &new))?;
+        fs::remove_dir_all(&new).map_err(FileError::of("remove", &new))?;
     }
     objects.assemble(manifest, &new.join(STORE))?;
     let segment = segment_path(&seed_dir);

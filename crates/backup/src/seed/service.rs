@@ -12,7 +12,7 @@ use understudy_api::internal;
 use understudy_api::internal::seeding_server::{Seeding, SeedingServer};
 use understudy_net::peer_identity::PeerIdentity;
 use understudy_net::stream_limit::StreamLimit;
-use understudy_types::{ClusterVersion, Feature, NodeId, SystemId};
+use understudy_types::{ClusterVersion, NodeId, SystemId};
 use understudy_wal::segment::FORMAT_VERSION;
 
 use super::source::{OUTBOUND_MESSAGES_MAX, SeedSender};
@@ -116,12 +116,8 @@ fn check_start(source: &DataSource, start: &internal::SeedStart) -> Result<(), S
             "the node's WAL format is version {theirs}, the source's is version {ours}: run the same release on both"
         )));
     }
-    let needed = Feature::Transactions.since();
-    if ClusterVersion::new(start.newest_version) < needed && source.engine.store().has_metadata() {
-        return Err(Status::failed_precondition(format!(
-            "the node's binary is too old for the data of the source, which needs cluster version {needed}: update it"
-        )));
-    }
+    let release = ClusterVersion::new(start.newest_version).check_peer(|| "the node".to_owned());
+    release.map_err(|old| Status::failed_precondition(old.to_string()))?;
     let (theirs, ours) = (start.segment_size, wal.segment_size().get());
     if theirs != ours {
         return Err(Status::failed_precondition(format!(

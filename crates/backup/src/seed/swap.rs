@@ -21,6 +21,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use understudy_types::FileError;
 use understudy_types::Position;
 use understudy_types::data_dir::{SEED, SEED_OLD, STORE, WAL};
 use understudy_wal::files::{RealFiles, replace_file};
@@ -43,7 +44,7 @@ enum Step {
 /// engine, or exit, before it calls [`complete`]. After an error the old data remains valid. Blocks on IO.
 pub fn mark_complete(data_dir: &Path, at: Position) -> Result<(), SeedError> {
     let path = data_dir.join(SEED).join(MARK);
-    replace_file(&RealFiles, &path, format!("{at}\n").as_bytes()).map_err(SeedError::io("write", &path))
+    Ok(replace_file(&RealFiles, &path, format!("{at}\n").as_bytes()).map_err(FileError::of("write", &path))?)
 }
 
 /// Whether the mark exists, so that [`complete`] must replace the data.
@@ -111,19 +112,19 @@ fn perform(step: &Step) -> Result<(), SeedError> {
     match step {
         Step::Move { from, to } => {
             let (left, entered) = (parent(from), parent(to));
-            fs::create_dir_all(&entered).map_err(SeedError::io("create", &entered))?;
+            fs::create_dir_all(&entered).map_err(FileError::of("create", &entered))?;
             sync_dir(&parent(&entered))?;
-            fs::rename(from, to).map_err(SeedError::io("move", from))?;
+            fs::rename(from, to).map_err(FileError::of("move", from))?;
             // Sync the new directory first: after a crash the name may then exist twice, but it is never lost.
             sync_dir(&entered)?;
             sync_dir(&left)
         }
-        Step::ReplaceWal { live, new } => placement::replace(live, new).map_err(SeedError::io("replace", live)),
+        Step::ReplaceWal { live, new } => Ok(placement::replace(live, new).map_err(FileError::of("replace", live))?),
         Step::RemoveDir(path) => {
             match fs::remove_dir_all(path) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(source) => return Err(SeedError::io("remove", path)(source)),
+                Err(source) => return Err(FileError::of("remove", path)(source).into()),
             }
             sync_dir(&parent(path))
         }

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 use tokio_util::sync::CancellationToken;
 use understudy_api::internal::SeedChunk;
+use understudy_types::FileError;
 
 use super::digest::{Algorithm, Hasher, hash_file};
 use super::error::SeedError;
@@ -93,20 +94,20 @@ impl Writer {
                 partial.offset
             )));
         }
-        partial.file.write_all_at(&chunk.bytes, partial.offset).map_err(SeedError::io("write", &path))?;
+        partial.file.write_all_at(&chunk.bytes, partial.offset).map_err(FileError::of("write", &path))?;
         partial.hasher.update(&chunk.bytes);
         partial.offset += chunk.bytes.len() as u64;
         if partial.offset < requested.size {
             self.partial = Some(partial);
             return Ok(None);
         }
-        partial.file.sync_all().map_err(SeedError::io("sync", &path))?;
+        partial.file.sync_all().map_err(FileError::of("sync", &path))?;
         if let Some(digest) = requested.digest {
             if partial.hasher.finish() != digest {
-                fs::remove_file(&path).map_err(SeedError::io("remove", &path))?;
+                fs::remove_file(&path).map_err(FileError::of("remove", &path))?;
                 return Ok(Some(FileOutcome::Mismatch(chunk.index)));
             }
-            fs::rename(&path, self.objects.path(digest)).map_err(SeedError::io("rename", &path))?;
+            fs::rename(&path, self.objects.path(digest)).map_err(FileError::of("rename", &path))?;
         }
         // If the source sends the file again, this is an error.
         self.requested.remove(&chunk.index);
@@ -121,12 +122,12 @@ impl Writer {
         let path = self.path(requested);
         let keep = requested.digest.is_some();
         let opened = File::options().create(true).truncate(!keep).write(true).open(&path);
-        let file = opened.map_err(SeedError::io("open", &path))?;
-        let offset = file.metadata().map_err(SeedError::io("get the size of", &path))?.len();
+        let file = opened.map_err(FileError::of("open", &path))?;
+        let offset = file.metadata().map_err(FileError::of("get the size of", &path))?.len();
         let hasher = match offset {
             0 => Hasher::new(self.algorithm),
             // An earlier attempt has received the beginning of this file.
-            _ => hash_file(&path, self.algorithm, &CancellationToken::new()).map_err(SeedError::io("read", &path))?,
+            _ => hash_file(&path, self.algorithm, &CancellationToken::new()).map_err(FileError::of("read", &path))?,
         };
         Ok(PartialFile { index, file, offset, hasher })
     }

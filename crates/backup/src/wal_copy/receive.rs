@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use understudy_rules::state::{HistoryEntry, timeline_history};
-use understudy_types::{Lsn, Position, SystemId, TimelineHistory, TimelineId, run_blocking};
+use understudy_types::{FileError, Lsn, Position, SystemId, TimelineHistory, TimelineId, run_blocking};
 use understudy_wal::files::RealFiles;
 use understudy_wal::segment::{is_segment_file_name, parse_segment_file_name, segment_file_name_at};
 use understudy_wal::{DecodeError, Decoder, OfflineLog, Wal, WalConfig, WalError, placement, seeded};
@@ -66,7 +66,7 @@ impl WalReceiver {
         let create = move || {
             drop(empty);
             if dir.is_dir() {
-                placement::clear(&dir).map_err(io("remove the WAL in", &dir))?;
+                placement::clear(&dir).map_err(FileError::of("remove the WAL in", &dir))?;
             }
             let log = create_log(dir.clone(), &beginning, history);
             ownership::inherit(&dir);
@@ -103,7 +103,7 @@ impl WalReceiver {
             let name = segment_file_name_at(&wal.history(), first, size);
             let timeline = parse_segment_file_name(&name, size).map_or(TimelineId::NONE, |(timeline, _)| timeline);
             let path = self.dir.join(&name);
-            let content = tokio::fs::read(&path).await.map_err(io("read", &path))?;
+            let content = tokio::fs::read(&path).await.map_err(FileError::of("read", &path))?;
             self.repository.put_segment(timeline, &name, content.into()).await?;
             let wal = wal.clone();
             run_blocking(move || wal.remove_before(next, 0)).await?;
@@ -153,12 +153,12 @@ fn timelines(history: &[HistoryEntry]) -> Result<TimelineHistory, WalCopyError> 
 }
 
 fn open_log(dir: &Path, system_id: SystemId) -> Result<Option<Log>, WalCopyError> {
-    if !dir.try_exists().map_err(io("find", dir))? {
+    if !dir.try_exists().map_err(FileError::of("find", dir))? {
         return Ok(None);
     }
     let Some(found) = OfflineLog::find(Arc::new(RealFiles), dir.to_owned())? else {
         check_unused(dir)?;
-        placement::clear(dir).map_err(io("remove the WAL in", dir))?;
+        placement::clear(dir).map_err(FileError::of("remove the WAL in", dir))?;
         return Ok(None);
     };
     let (config, first) = (WalConfig::new(dir.to_owned(), system_id, found.segment_size()), found.first());
@@ -168,11 +168,11 @@ fn open_log(dir: &Path, system_id: SystemId) -> Result<Option<Log>, WalCopyError
 
 /// A segment without a valid header has no records only if it is all zeros.
 pub(super) fn check_unused(dir: &Path) -> Result<(), WalCopyError> {
-    for entry in fs::read_dir(dir).map_err(io("list", dir))? {
-        let entry = entry.map_err(io("list", dir))?;
+    for entry in fs::read_dir(dir).map_err(FileError::of("list", dir))? {
+        let entry = entry.map_err(FileError::of("list", dir))?;
         let path = entry.path();
         let is_segment = is_segment_file_name(&entry.file_name().to_string_lossy());
-        if is_segment && fs::read(&path).map_err(io("read", &path))?.iter().any(|byte| *byte != 0) {
+        if is_segment && fs::read(&path).map_err(FileError::of("read", &path))?.iter().any(|byte| *byte != 0) {
             return Err(WalCopyError::BadHeader { path: path.display().to_string() });
         }
     }
@@ -194,16 +194,11 @@ fn create_log(dir: PathBuf, beginning: &StreamHeader, history: TimelineHistory) 
 }
 
 fn lock(dir: &Path) -> Result<File, WalCopyError> {
-    crate::private::create_dir(dir).map_err(io("create", dir))?;
-    let file = File::open(dir).map_err(io("open", dir))?;
+    crate::private::create_dir(dir).map_err(FileError::of("create", dir))?;
+    let file = File::open(dir).map_err(FileError::of("open", dir))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(WalCopyError::Locked { path: dir.display().to_string() }),
-        Err(TryLockError::Error(error)) => Err(io("lock", dir)(error)),
+        Err(TryLockError::Error(error)) => Err(FileError::of("lock", dir)(error).into()),
     }
-}
-
-fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> WalCopyError {
-    let path = path.display().to_string();
-    move |source| WalCopyError::Io { action, path, source }
 }

@@ -3,7 +3,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use understudy_types::{Lsn, Position, SegmentNo, SegmentSize, TimelineHistory, TimelineId};
+use understudy_types::{FileError, Lsn, Position, SegmentNo, SegmentSize, TimelineHistory, TimelineId};
 use understudy_wal::segment::{parse_segment_file_name, segment_file_name_at};
 use understudy_wal::{OfflineLog, ReadOnlyFiles};
 
@@ -32,7 +32,7 @@ impl ReceivedWal {
     /// `None` if nobody copies WAL to this repository. Blocks on IO.
     pub fn find(repository: &Repository) -> Result<Option<Self>, WalCopyError> {
         let Some(dir) = repository.received_dir() else { return Ok(None) };
-        let failed = |source| WalCopyError::Io { action: "find", path: dir.display().to_string(), source };
+        let failed = |source| FileError::of("find", &dir)(source);
         if find_entry(&dir).map_err(failed)?.is_none() {
             return Ok(None);
         }

@@ -9,7 +9,7 @@ use understudy_backup::repository::{BackupManifest, Repository};
 use understudy_backup::restore::{Request, TargetAction, restore};
 use understudy_backup::wal_copy::{WalReceiver, begin};
 use understudy_engine::SystemClock;
-use understudy_types::{ClusterVersion, Lsn, TimelineId, WatchExt};
+use understudy_types::{Lsn, TimelineId, WatchExt};
 
 use crate::cluster::{Cluster, SIZE, SYSTEM, open, url_of};
 
@@ -61,9 +61,7 @@ async fn all_readers_of_newer_wal_say_that_they_are_too_old() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_has_a_higher_format_as_soon_as_older_binaries_may_not_read_it() {
-    let format = |version, has_metadata| BackupManifest::format_for(ClusterVersion::new(version), has_metadata);
-    assert_eq!([format(7, false), format(7, true), format(8, false)], [1, 2, 2]);
+async fn a_backup_of_a_newer_format_is_unreadable() {
     let mut cluster = Cluster::start().await;
     cluster.back_up().await;
     let newer = BackupManifest { format_version: 3, id: "newer".to_owned(), ..cluster.backups[0].clone() };

@@ -339,9 +339,6 @@ impl Run<'_> {
             }
         }
 
-        if found.managed.is_none() && !args.prepare {
-            warnings.push("until all servers are updated, what you drop from the file may stay in the cluster".into());
-        }
         if let Some(archive) = &status.archive
             && !archive.error.is_empty()
             && !steps.iter().any(Step::changes_archive)

@@ -46,7 +46,7 @@ pub async fn run(client: &Client, args: FailoverArgs) -> anyhow::Result<Report> 
     } else {
         Report::new(text, &done)
     };
-    Ok(report.fail_if(super::switchover::check_moved(args.to.as_deref(), &done.to, &done.missed_reason)))
+    Ok(report.fail_if(super::switchover::check_moved(&done.missed_reason)))
 }
 
 /// Changes whether the cluster replaces a failed primary by itself.

@@ -41,7 +41,7 @@ pub async fn run(client: &Client, args: SwitchoverArgs) -> anyhow::Result<Report
     let done = client.switchover(to.clone()).await?;
     super::verify::warn_if_doubted(&status, &done.to);
 
-    let moved = check_moved(to.as_deref(), &done.to, &done.missed_reason).and_then(|()| {
+    let moved = check_moved(&done.missed_reason).and_then(|()| {
         anyhow::ensure!(done.to != done.from, "the primary has not moved; see understudy status");
         Ok(())
     });
@@ -60,12 +60,9 @@ fn outcome_text(done: &v1::SwitchoverResponse) -> String {
     }
 }
 
-/// Fails if the move did not happen. Older servers send no reason, so the names are compared, too.
-pub(super) fn check_moved(named: Option<&str>, primary: &str, missed_reason: &str) -> anyhow::Result<()> {
+/// Fails if the move did not happen.
+pub(super) fn check_moved(missed_reason: &str) -> anyhow::Result<()> {
     anyhow::ensure!(missed_reason.is_empty(), "{missed_reason}");
-    if let Some(named) = named.filter(|named| !named.eq_ignore_ascii_case(primary)) {
-        anyhow::bail!("{named} was not promoted: the election chose {primary}; see understudy status");
-    }
     Ok(())
 }
 
@@ -93,17 +90,4 @@ async fn schedule(client: &Client, to: Option<String>, at: Option<DateTime<Utc>>
         format!("scheduled: {scheduled}, instead of {replaced}\n")
     };
     Ok(Report::new(text, v1::ScheduleSwitchoverResponse { scheduled }))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn another_winner_than_the_named_node_is_a_failure_even_without_a_reason() {
-        assert!(check_moved(Some("C"), "c", "").is_ok());
-        assert!(check_moved(None, "b", "").is_ok());
-        assert!(check_moved(Some("c"), "b", "").is_err());
-        assert_eq!(check_moved(None, "b", "a cause").unwrap_err().to_string(), "a cause");
-    }
 }

@@ -6,11 +6,11 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use understudy_types::decode::decode_text;
 use understudy_types::limits::PASSWORD_BYTES_MAX;
 use understudy_types::variable;
 use zeroize::Zeroizing;
 
-use crate::input::decode_text;
 use crate::output::one_line;
 use crate::security::access::args::NewPasswordArgs;
 

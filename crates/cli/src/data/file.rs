@@ -1,6 +1,5 @@
 //! Recognizes the files that `load` and `import` get, and unpacks them. Only the content counts, never the name.
 
-pub mod kind;
 mod zip;
 
 use std::fs::File;
@@ -28,6 +27,14 @@ pub fn unpack(raw: Box<dyn Read>) -> io::Result<UnpackedInput> {
         _ => return Ok(UnpackedInput { content: raw, was_compressed: false }),
     };
     Ok(UnpackedInput { content, was_compressed: true })
+}
+
+/// How many bytes [`is_etcd_snapshot`] needs.
+pub const ETCD_HEAD_BYTES: u64 = 20;
+
+/// Whether the first bytes of a file, after [`unpack`], have the magic number of etcd's database.
+pub fn is_etcd_snapshot(head: &[u8]) -> bool {
+    head.get(16..).is_some_and(|rest| rest.starts_with(b"\xed\xda\x0c\xed"))
 }
 
 /// Returns the first bytes, and a reader that begins with them again.

@@ -70,17 +70,11 @@ pub fn key_of(text: String, keys: KeyArgs) -> Result<Bytes, UsageError> {
     if !keys.hex_key {
         return Ok(Bytes::from(text));
     }
-    let refused = || {
+    let refused = |_| {
         let shown = escape(text.as_bytes(), KEY_CHARS_MAX);
         UsageError(format!("\"{shown}\" is not a hexadecimal key; give two digits per byte, for example 6bff00"))
     };
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let digits: Vec<u8> = text.as_bytes().iter().map(digit).collect::<Option<_>>().ok_or_else(refused)?;
-    let pairs = digits.chunks_exact(2);
-    if !pairs.remainder().is_empty() {
-        return Err(refused());
-    }
-    Ok(pairs.map(|pair| pair[0] << 4 | pair[1]).collect())
+    hex::decode(&text).map(Bytes::from).map_err(refused)
 }
 
 pub async fn put(client: &Client, mut args: PutArgs) -> anyhow::Result<Report> {

@@ -35,15 +35,6 @@ pub async fn run(client: &Client, printer: Printer, args: UndoArgs) -> anyhow::R
     }
 
     let advice = UndoAdvice::ask(client).await?;
-    if selection.single_key || options.whole_commits || options.skip_unknown || options.values {
-        advice.require_options("--key, --values, --whole-commits and --skip-unknown")?;
-    }
-    if advice.is_server_old() {
-        print_note(
-            "warning: the primary is older than 0.3.0, so it also takes back locks and the writes of subscriptions",
-        );
-    }
-
     let mut account = UndoSummary::new(printer, advice, selection, options, args.apply, args.all_keys);
     if let Err(error) = complete(client, &mut account).await {
         return Err(match account.command().filter(|_| args.apply) {

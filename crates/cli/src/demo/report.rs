@@ -173,7 +173,7 @@ impl Narrator {
         self.line(&format!("The servers are still running.{console}"));
         self.line("Try:");
         self.line(&format!("  export UNDERSTUDY_ENDPOINTS={}", cluster.endpoints().join(",")));
-        let binary = shell_word(&cluster.binary().to_string_lossy());
+        let binary = understudy_types::quoted(&cluster.binary().to_string_lossy());
         for command in ["status", "history", "scan --prefix pass/1/ --limit 10"] {
             self.line(&format!("  {binary} {command}"));
         }
@@ -181,12 +181,6 @@ impl Narrator {
         self.line("Stop them with:");
         self.line(&format!("  kill {}", processes.join(" ")));
     }
-}
-
-/// Quotes a path for a shell, if it needs that.
-fn shell_word(path: &str) -> String {
-    let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
-    if is_plain { path.to_owned() } else { format!("'{}'", path.replace('\'', r"'\''")) }
 }
 
 fn grouped_ms(duration: Duration) -> String {
@@ -225,8 +219,8 @@ mod tests {
 
     #[test]
     fn a_path_is_one_word_for_a_shell() {
-        assert_eq!(shell_word("/usr/bin/understudy"), "/usr/bin/understudy");
-        assert_eq!(shell_word("/o'neil $x/understudy"), r"'/o'\''neil $x/understudy'");
+        assert_eq!(understudy_types::quoted("/usr/bin/understudy"), "/usr/bin/understudy");
+        assert_eq!(understudy_types::quoted("/o'neil $x/understudy"), r"'/o'\''neil $x/understudy'");
     }
 
     #[test]

@@ -11,7 +11,6 @@ use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-use understudy_api::error::RpcError;
 use understudy_api::v1::{self, AccessChanged};
 
 use super::PAUSE;
@@ -26,14 +25,14 @@ impl Client {
     /// Exchanges a password for a token, for another program. A client with [`crate::Security::password`] logs in automatically.
     pub async fn login(&self, user: &str, password: &str) -> Result<v1::LoginResponse, ClientError> {
         let request = v1::LoginRequest { user: user.to_owned(), password: password.to_owned() };
-        let plan = plan_for_question(self.nodes().seeds()).with_password(true);
+        let plan = Plan::any_of(self.nodes().seeds()).with_password(true);
         self.ask(plan, request, async |link, request| access(link).login(request).await).await
     }
 
     /// The user of this client, as a node sees it.
     pub async fn who_am_i(&self) -> Result<v1::WhoAmIResponse, ClientError> {
         let request = v1::WhoAmIRequest {};
-        let plan = plan_for_question(self.nodes().seeds());
+        let plan = Plan::any_of(self.nodes().seeds());
         self.ask(plan, request, async |link, request| access(link).who_am_i(request).await).await
     }
 
@@ -101,18 +100,18 @@ impl Client {
     /// All users, roles and host rules.
     pub async fn show_access(&self) -> Result<v1::ShowAccessResponse, ClientError> {
         let request = v1::ShowAccessRequest::default();
-        let plan = plan_for_question(self.nodes().seeds());
+        let plan = Plan::any_of(self.nodes().seeds());
         self.ask(plan, request, async |link, request| access(link).show_access(request).await).await
     }
 
     /// Like [`Self::show_access`], as the node at an address of [`Client::status`] knows them.
     pub async fn show_access_at(&self, address: &str) -> Result<v1::ShowAccessResponse, ClientError> {
         let request = v1::ShowAccessRequest::default();
-        let plan = plan_for_question([address]);
+        let plan = Plan::any_of([address]);
         self.ask(plan, request, async |link, request| access(link).show_access(request).await).await
     }
 
-    /// Whether the user has this password at that node; `None` if access control is off, or the server is too old. Needs the role `admin`.
+    /// Whether the user has this password at that node; `None` if access control is off. Needs the role `admin`.
     pub async fn has_password_at(
         &self,
         address: &str,
@@ -121,7 +120,7 @@ impl Client {
     ) -> Result<Option<bool>, ClientError> {
         let compare = Some(v1::LoginRequest { user: user.to_owned(), password: password.to_owned() });
         let request = v1::ShowAccessRequest { compare };
-        let plan = plan_for_question([address]).with_password(true);
+        let plan = Plan::any_of([address]).with_password(true);
         let answer = self.ask(plan, request, async |link, request| access(link).show_access(request).await).await?;
         Ok(answer.password_matches)
     }
@@ -207,17 +206,6 @@ impl Client {
     }
 
     fn plan_for_access_change(&self) -> Plan {
-        Plan::change_at_one_of(self.nodes().seeds()).if_too_old(too_old())
+        Plan::change_at_one_of(self.nodes().seeds())
     }
-}
-
-fn plan_for_question(addresses: impl IntoIterator<Item: Into<String>>) -> Plan {
-    Plan::any_of(addresses).if_too_old(too_old())
-}
-
-/// Waiting does not help against a server that does not know these calls.
-fn too_old() -> RpcError {
-    RpcError::invalid_argument(
-        "this server has no users, or lacks this call; update all servers, and give the address of its --listen",
-    )
 }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::SystemTime;
 
-use tonic::{Code, Response};
+use tonic::Response;
 use understudy_api::error::RpcError;
 use understudy_api::status::is_from_leader;
 use understudy_api::v1;
@@ -109,17 +109,13 @@ impl Client {
         self.ask(plan, request, async |link, request| cluster(link).explain(request).await).await
     }
 
-    /// What is failing or could be safer, as the node that knows most finds it. `None` if that server is too old for this call.
+    /// What is failing or could be safer, as the node that knows most finds it. The result is never `None`.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`] when no node answers.
     pub async fn doctor(&self) -> Result<Option<v1::DoctorResponse>, ClientError> {
         let plan = Plan::any_of(self.ranked_addresses().await);
-        let call = async |link, request| match cluster(link).doctor(request).await {
-            Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-            answer => Ok(answer?.map(Some)),
-        };
-        self.ask(plan, v1::DoctorRequest {}, call).await
+        self.ask(plan, v1::DoctorRequest {}, async |link, request| cluster(link).doctor(request).await).await.map(Some)
     }
 
     /// Adds the empty node at this peer address, `host:port`. Returns its name.

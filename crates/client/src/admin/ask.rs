@@ -5,7 +5,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 use understudy_api::v1;
 
 use super::PAUSE;
@@ -171,7 +171,6 @@ impl Round {
 
     /// Fails if the failure ends the call.
     fn note_failure(&mut self, plan: &Plan, address: &str, status: &Status) -> Result<(), ClientError> {
-        let status = plan.if_too_old.as_ref().filter(|_| status.code() == Code::Unimplemented).unwrap_or(status);
         if let Some(error) = (plan.final_error)(address, status) {
             return Err(error);
         }

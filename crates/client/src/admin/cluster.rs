@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use understudy_api::v1;
 use understudy_api::v1::cancel_waiting_request::Which;
-use understudy_types::{Feature, Position, RequestId, RestorePointName};
+use understudy_types::{Position, RequestId, RestorePointName};
 
 use super::plan::Plan;
 use super::preferred::{statuses, why_silent};
@@ -105,13 +105,6 @@ impl Client {
         // The request is sent only once, so this waits until the server answers.
         if self.options().wait_for_nodes {
             self.wait_for_any_status().await?;
-        }
-
-        if request.replace || request.no_archive {
-            let is_old = |status: &v1::StatusResponse| status.newest_version < Feature::Lifecycle.since().get();
-            if statuses(&self.try_status().await?).any(is_old) {
-                return Err(ClientError::invalid("this server would ignore --replace and --copy; upgrade it first"));
-            }
         }
 
         let plan = Plan::once_at(address);

@@ -15,8 +15,6 @@ pub(super) struct Plan {
     pub(super) repeat: Repeat,
     /// The error of the whole call, if this failure at this address ends it.
     pub(super) final_error: fn(&str, &Status) -> Option<ClientError>,
-    /// Replaces the failure of a server that does not know the call.
-    pub(super) if_too_old: Option<Status>,
     pub(super) has_password: bool,
 }
 
@@ -91,11 +89,6 @@ impl Plan {
         })
     }
 
-    /// A refusal as `failure` ends the call. Any other failure leaves it to the next node, which may be upgraded already.
-    pub(super) fn if_too_old(self, failure: impl Into<Status>) -> Self {
-        Self { if_too_old: Some(failure.into()), ..self }
-    }
-
     /// A request with a password is sent only where others cannot read it.
     pub(super) fn with_password(self, has_password: bool) -> Self {
         Self { has_password, ..self }
@@ -107,7 +100,7 @@ impl Plan {
         repeat: Repeat,
         final_error: fn(&str, &Status) -> Option<ClientError>,
     ) -> Self {
-        Self { candidates, limit, repeat, final_error, if_too_old: None, has_password: false }
+        Self { candidates, limit, repeat, final_error, has_password: false }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use understudy_api::status::knowledge;
-use understudy_api::{old_texts, v1};
+use understudy_api::v1;
 
 use crate::client::{Client, NodeAnswer};
 use crate::error::ClientError;
@@ -30,9 +30,12 @@ pub enum StatusError {
     Denied(#[from] ClientError),
 }
 
+/// How the message of `RpcError::not_ready` begins.
+const NOT_READY: &str = "this node cannot carry out ";
+
 /// `why` has the reason for each address. [`NodeAnswer`] keeps only the text of an error, so that must show whether a node runs.
 fn no_answer_text(why: &str, advice_if_silent: &str) -> String {
-    if old_texts::mentions_not_ready(why) {
+    if why.contains(NOT_READY) {
         return format!("no node is ready ({why})");
     }
     format!("no node answers ({why}){advice_if_silent}")

@@ -1,7 +1,6 @@
 //! Ends and resumes the writes of a whole cluster, when it moves to another site.
 
 use tokio::time::Instant;
-use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_api::v1::sites_client::SitesClient;
 use understudy_types::SystemId;
@@ -76,8 +75,7 @@ impl Client {
             };
 
             let members = answers.iter().filter(|node| node.answer.as_ref().is_ok_and(is_member));
-            let too_old = RpcError::refused("this", "the server is older than version 0.3.0; upgrade it");
-            Ok(Wait::Done((system_id, Plan::any_of(members.map(|node| &node.address)).if_too_old(too_old))))
+            Ok(Wait::Done((system_id, Plan::any_of(members.map(|node| &node.address)))))
         })
         .await
     }

@@ -66,7 +66,7 @@ impl Client {
         self.read_at_primary(send).await.map(UndoStream)
     }
 
-    /// For how long commits can be undone. `None` if the primary is older than 0.3.0.
+    /// For how long commits can be undone. The result is never `None`.
     pub async fn undo_reach(&self) -> Result<Option<v1::UndoReach>, ClientError> {
         let request = v1::FindPositionRequest::default();
         let send = attempts(request, |link, request| async move { UndoClient::new(link).find_position(request).await });

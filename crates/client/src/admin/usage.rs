@@ -1,6 +1,5 @@
 //! What takes the space.
 
-use tonic::Status;
 use understudy_api::v1;
 use understudy_api::v1::usage_client::UsageClient;
 
@@ -49,7 +48,6 @@ impl Client {
 
     /// Asks the primary first, because a standby may be behind.
     async fn plan_for_usage(&self) -> Plan {
-        let too_old = Status::unavailable("the server is too old to report its usage; upgrade it");
-        Plan::any_of(self.ranked_addresses().await).if_too_old(too_old)
+        Plan::any_of(self.ranked_addresses().await)
     }
 }

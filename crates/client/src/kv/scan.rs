@@ -18,7 +18,7 @@ use crate::client::{Client, with_timeout};
 use crate::error::ClientError;
 use crate::kv::keys::{Item, after_prefix};
 use crate::kv::read::{ReadOptions, ReadPreference, parse_token};
-use crate::transport::call::{position, server_too_old};
+use crate::transport::call::position;
 use crate::transport::classify::{Next, classify};
 use crate::transport::last_byte::LastByte;
 use crate::transport::link::Link;
@@ -141,18 +141,13 @@ impl Part {
             return Ok(Self::new(whole?, None));
         }
 
-        let reverse = request.reverse;
         let mut request = with_timeout(request, left);
         request.metadata_mut().insert(PROGRESS_HEADER, MetadataValue::from_static("1"));
 
         let (link, last_byte) = LastByte::observe(link);
         let messages = kv(link).scan(request).await?.into_inner();
         let mut stream = Pages { messages, last_byte, is_awaited: false };
-        let first = stream.receive().await?;
-        let first = first.unwrap_or(v1::ScanResponse { reverse, ..v1::ScanResponse::default() });
-        if first.reverse != reverse {
-            return Err(server_too_old("a scan in reverse order"));
-        }
+        let first = stream.receive().await?.unwrap_or_default();
         Ok(Self::new(first, Some(stream)))
     }
 
@@ -237,11 +232,7 @@ impl ScanStream {
     /// Like [`ScanStream::next`], with the [`crate::KeyInfo`] of the entry.
     pub async fn next_item(&mut self) -> Option<Result<Item, ClientError>> {
         loop {
-            if let Some(mut entry) = self.part.entries.pop_front() {
-                if self.rest.keys_only {
-                    // Servers before cluster version 8 send the values anyway.
-                    entry.value.clear();
-                }
+            if let Some(entry) = self.part.entries.pop_front() {
                 return Some(Ok(Item::from_wire(entry)));
             }
             if self.ended {

@@ -5,8 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tonic::{Code, Request, Response, Status};
-use understudy_api::error::{Reason, RpcError};
+use tonic::{Request, Response, Status};
 use understudy_api::v1;
 use understudy_types::{DurabilityLevel, Position, RequestId, unix_ms};
 
@@ -15,9 +14,6 @@ use crate::error::ClientError;
 use crate::kv::commit::commit_error;
 use crate::transport::link::Link;
 use crate::transport::route::{Failure, RESEND_TIME};
-
-/// Marks the metadata of a refusal that [`server_too_old`] has made.
-pub(crate) const TOO_OLD_KEY: &str = "server_too_old";
 
 /// One attempt of a call at one node.
 pub(crate) type Attempt<T> = BoxFuture<'static, Result<T, Status>>;
@@ -90,19 +86,8 @@ where
 {
     move |link, left| {
         let answer = call(link, with_timeout(request.clone(), left));
-        async move { answer.await.map(Response::into_inner).map_err(explain_unknown_call) }.boxed()
+        async move { answer.await.map(Response::into_inner) }.boxed()
     }
-}
-
-pub(crate) fn explain_unknown_call(status: Status) -> Status {
-    if status.code() == Code::Unimplemented { server_too_old("this request") } else { status }
-}
-
-/// A refusal by one node: during an update, another node may be able to answer.
-pub(crate) fn server_too_old(what: &str) -> Status {
-    let message =
-        format!("the server is too old for {what}; update the servers, and give the address of their --listen");
-    RpcError::new(Reason::Refused, message).with(TOO_OLD_KEY, true).into()
 }
 
 /// The position in an answer; zero when the node did not send one.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{FutureExt, TryFutureExt};
+use futures::FutureExt;
 use http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -19,7 +19,7 @@ use understudy_net::pipeline::{Pipeline, Requests};
 use crate::client::{Read, Versioned, with_timeout};
 use crate::kv::keys::KeyInfo;
 use crate::kv::read::parse_token;
-use crate::transport::call::{Attempt, explain_unknown_call, position};
+use crate::transport::call::{Attempt, position};
 use crate::transport::link::Link;
 use crate::transport::nodes::{ANSWER_BYTES_MAX, kv};
 
@@ -102,8 +102,7 @@ pub(crate) fn commit_at(link: Link, request: Arc<v1::CommitRequest>, left: Durat
 }
 
 pub(crate) fn txn_at(link: Link, request: Arc<v1::TxnRequest>, left: Duration) -> Attempt<v1::TxnResponse> {
-    let response = send(link, request, left, |link, request| async move { kv(link).txn(request).await });
-    response.map_err(explain_unknown_call).boxed()
+    send(link, request, left, |link, request| async move { kv(link).txn(request).await }).boxed()
 }
 
 /// One attempt: over the pipeline if that takes it, and otherwise by `unary`.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use understudy_api::v1;
-use understudy_client::{CallError, Client, Consumer, Options, Position, Reason, RpcError, Security};
+use understudy_client::{Client, Consumer, Options, Position, Reason, RpcError, Security};
 
 use crate::fake::Cluster;
 
@@ -87,17 +87,4 @@ async fn a_message_may_have_24_mib() {
     let mut stream = connect(&cluster).await.consume_once(request()).await.unwrap();
     cluster.log_value(vec![7; 24 << 20].into());
     assert_eq!(stream.next().await.unwrap().commits[0].changes[0].value().len(), 24 << 20);
-}
-
-#[tokio::test]
-async fn an_older_server_is_told_from_a_refusal() {
-    let cluster = Cluster::start(1, Some(0));
-    cluster.run_old_servers();
-    let client = connect(&cluster).await;
-    let errors = [
-        client.consume(request()).await.err(),
-        client.advance_slot(Default::default()).await.err(),
-        client.list_subscriptions().await.err(),
-    ];
-    assert!(errors.iter().all(|error| matches!(error, Some(CallError::ServerTooOld { .. }))), "{errors:?}");
 }

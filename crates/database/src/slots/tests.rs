@@ -74,7 +74,6 @@ impl Rig {
 
     async fn of(node: Node) -> Self {
         node.change_cluster(|cluster| cluster.version = ClusterVersion::NEWEST);
-        node.engine.allow_metadata();
         node.claim(TimelineId::FIRST).await;
         node.make_safe().await;
         Self { database: Arc::new(node.database()), safe: follow_flushes(&node.engine), node }
@@ -324,12 +323,4 @@ async fn a_monitor_sees_the_slots_without_their_keys() {
         let (reports, _) = rig.database.list_slots(&rig.only_user(role, RateLimits::default()), later()).await.unwrap();
         assert_eq!(reports[0].slot.keys.as_ref().map(|keys| keys.iter().len()), Some(ranges), "{role}");
     }
-}
-
-#[tokio::test]
-async fn a_cluster_with_an_older_member_gets_no_slot() {
-    let rig = Rig::new().await;
-    rig.node.change_cluster(|cluster| cluster.version = ClusterVersion::new(7));
-    assert_eq!(reason(rig.try_create("s", NewSlot::default()).await), Reason::NotReady);
-    assert_eq!(rig.list().await, []);
 }

@@ -15,7 +15,6 @@ use super::{AdmittedWrite, FinalAttempt};
 use crate::Database;
 use crate::access::writes::operation_of;
 use crate::activity::{Stage, stage};
-use crate::leases::fall_back_to_long_id;
 
 /// The shortest pauses between attempts. A pause also lasts until some lock has been released.
 const BACKOFF: Backoff = Backoff::from_millis(1, 128);
@@ -51,15 +50,10 @@ impl Database {
                 Err(error) => error,
             };
 
-            // A client may retry the grant of a lease that an older version has made under a long id. Such a write is
-            // repeated at once, with that id.
-            let has_new_lease_id = fall_back_to_long_id(&mut admitted.write, &error);
-            if !has_new_lease_id {
-                let pause = backoff.next_pause();
-                let may_repeat = Box::pin(self.wait_to_repeat(admitted, &error, pause, deadline)).await;
-                if !may_repeat {
-                    return Ok(Err(error));
-                }
+            let pause = backoff.next_pause();
+            let may_repeat = Box::pin(self.wait_to_repeat(admitted, &error, pause, deadline)).await;
+            if !may_repeat {
+                return Ok(Err(error));
             }
 
             self.submit_again(caller, admitted)?;

@@ -3,7 +3,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use understudy_api::error::Reason;
 use understudy_types::limits::QUEUE_BYTES_MAX;
-use understudy_types::{ClusterVersion, DurabilityLevel, LeaseId};
+use understudy_types::{DurabilityLevel, LeaseId};
 use understudy_wal::Op;
 
 use super::*;
@@ -68,7 +68,7 @@ async fn a_write_without_a_level_gets_the_default_of_the_primary() {
 }
 
 #[tokio::test]
-async fn lease_ids_become_short_and_a_retry_keeps_its_long_one() {
+async fn a_lease_id_is_exact_in_javascript_and_a_retry_gets_the_same() {
     let node = Node::primary();
     node.claim(TimelineId::FIRST).await;
     let database = node.database();
@@ -85,18 +85,10 @@ async fn lease_ids_become_short_and_a_retry_keeps_its_long_one() {
         }
     };
 
-    node.change_cluster(|cluster| cluster.version = ClusterVersion::new(10));
-    let long = grant(1, 600).await.unwrap();
-    assert!(long >= 1 << 53);
-
-    node.change_cluster(|cluster| cluster.version = Feature::ShortLeaseIds.since());
-    let short = grant(2, 600).await.unwrap();
-    assert!(short < 1 << 53);
-
-    for (request, lease) in [(1, long), (2, short)] {
-        assert_eq!(grant(request, 600).await, Ok(lease));
-        assert_eq!(grant(request, 700).await, Err(Reason::RequestIdReused));
-    }
+    let lease = grant(1, 600).await.unwrap();
+    assert!(lease < 1 << 53);
+    assert_eq!(grant(1, 600).await, Ok(lease));
+    assert_eq!(grant(1, 700).await, Err(Reason::RequestIdReused));
 }
 
 /// Each call allocates this future, and moves it several times.

@@ -64,8 +64,6 @@ pub struct Merge {
     pub changes: Vec<KeyChange>,
     /// Of a page.
     pub receipts: Vec<Receipt>,
-    /// Whether the cluster version allows to store the [`Tally`].
-    pub has_tally: bool,
 }
 
 /// Two clusters have written different values, and the later write did not follow the earlier one.
@@ -136,7 +134,7 @@ impl Merge {
             }
         }
 
-        if let Some(tally) = merger.tally.filter(|_| self.has_tally)
+        if let Some(tally) = merger.tally
             && tally != Tally::read(overlay, self.id)?
         {
             tally.write(overlay, self.id);

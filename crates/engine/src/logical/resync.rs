@@ -37,7 +37,7 @@ pub struct Resync {
 /// What a resync does with versions that its source is not known to have had.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OwnWrites {
-    /// The only choice without `Feature::SourceWins`.
+    /// Only in resyncs that releases before 0.3.0 have stored.
     Keep,
     KeepAndReport,
     /// Keys with a lease stay and are reported, because they may be locks that clients of this cluster hold.

@@ -93,7 +93,7 @@ pub enum SubscriptionAction {
         state: SubscriptionState,
         connection: Option<Connection>,
     },
-    /// Enables the subscription, and begins a new copy. Needs `Feature::Resync`.
+    /// Enables the subscription, and begins a new copy.
     Resync {
         /// With the present id, and the new source, slot and connection.
         subscription: Subscription,

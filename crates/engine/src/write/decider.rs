@@ -62,9 +62,6 @@ pub(crate) struct Decider {
     /// An LSN after which no user's key has changed.
     last_key_change: Lsn,
     pub expirer: Expirer,
-    /// Whether records may have metadata. Once one record has had metadata, all later ones must have it, whatever the
-    /// cluster version says, because the version of a restored cluster begins anew.
-    has_metadata: bool,
 }
 
 impl Decider {
@@ -75,13 +72,12 @@ impl Decider {
         pending: PendingCommits,
         locks: Locks,
         catalog: Catalog,
-        has_metadata: bool,
     ) -> Self {
         *open_timeline.prepared.lock() = locks.summary();
 
-        let expirer = Expirer::new(&open_timeline.timers, has_metadata);
+        let expirer = Expirer::new(&open_timeline.timers);
         let last_key_change = shared.wal.end().lsn;
-        Self { shared, open_timeline, pending, locks, catalog, last_key_change, expirer, has_metadata }
+        Self { shared, open_timeline, pending, locks, catalog, last_key_change, expirer }
     }
 
     /// Decides a write. `snapshot` must be at the visible LSN to which the pending commits were pruned. `digest` is that
@@ -97,11 +93,6 @@ impl Decider {
             && let Some(decision) = self.check_request_id(request_id, digest)?
         {
             return Ok(Verdict::Answer(decision));
-        }
-
-        // Only a plain commit can do without metadata.
-        if !matches!(write.action, Action::Commit(_)) || self.shared.allows_metadata() {
-            self.has_metadata = true;
         }
 
         let is_closed = || self.open_timeline.closed().is_some();
@@ -189,12 +180,7 @@ impl Decider {
 
         // Arms that do not return early have succeeded, and have no output.
         match &write.action {
-            Action::Commit(commit) => {
-                // Without metadata, the record does not depend on the previous versions, so nothing is read.
-                if self.has_metadata {
-                    write_ops(overlay, &commit.ops)?;
-                }
-            }
+            Action::Commit(commit) => write_ops(overlay, &commit.ops)?,
             Action::Txn(txn) => return self.run_txn(overlay, txn, None, author, now_ms, time_us),
             Action::Prepare { id, txn } => {
                 two_phase::check_unused(overlay, id)?;
@@ -291,12 +277,6 @@ impl Decider {
         time_us: i64,
     ) -> Result<CommitRecord, OverlayError> {
         let action = &write.action;
-        if let Action::Commit(commit) = action
-            && !self.has_metadata
-        {
-            return Ok(CommitRecord::new(write.request_id, commit.ops.clone()));
-        }
-
         let mut record = if let Action::Merge(_) = action {
             // The writes from the source of a subscription keep their stamps.
             overlay.finish()
@@ -320,7 +300,7 @@ impl Decider {
         }
 
         // The limit of a commit's size is the same for all users, so the largest commits go without the user's name.
-        if !write.author.user.is_empty() && !record.ops.is_empty() && self.shared.allows_users() {
+        if !write.author.user.is_empty() && !record.ops.is_empty() {
             record.user = Bytes::copy_from_slice(write.author.user.as_bytes());
             if record.encoded_bytes() > self.record_bytes_max() {
                 record.user.clear();

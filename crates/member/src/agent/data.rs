@@ -18,7 +18,7 @@ use understudy_wal::files::EIO_PAUSE;
 use super::done::TaskResult;
 use super::observe::ProgressWatches;
 use super::role::Role;
-use super::settings::{apply_to_engine, apply_version};
+use super::settings::apply_to_engine;
 use super::{Agent, AgentError};
 use crate::directory::moves::{self, Proof};
 use crate::directory::opening::OpenOutcome;
@@ -178,7 +178,6 @@ impl Agent {
         self.archiving.open(&engine, WalSource::of(&engine, wal_dir.clone()));
         self.keep_wal_for_members(&engine);
         apply_to_engine(&self.cluster.settings, &engine);
-        apply_version(&self.cluster, &engine);
         self.node.upstream.set_source(Source::of(&engine, node));
         self.node.upstream.set_data_source(Some(DataSource { engine, node, wal_dir }));
         self.progress = ProgressWatches::default();

@@ -154,7 +154,6 @@ impl Agent {
     }
 
     pub(super) fn report(&mut self, engine: Option<&Engine>, now: Instant) -> NodeReport {
-        let primary_node = self.cluster.primary().map(|entry| entry.node);
         let (timeout_ms, now_ms) = (self.cluster.settings.primary_timeout_ms, self.table.ms_of(now));
         let primary_heard_ms_ago = millis(self.primary_heard_ago(now));
         let short_timeout_ms = self.silence.check(&self.cluster.settings, primary_heard_ms_ago, now_ms);
@@ -196,7 +195,6 @@ impl Agent {
                 hears: self.table.recent(self.primary_timeout(), now).map(|(node, _)| node).collect(),
                 primary_heard_ms_ago,
                 short_timeout_ms,
-                primary_refused: primary_node.is_some_and(|node| lost.contains(&node)),
                 raft_leader: self.orders.leadership.leader,
                 raft_silent: self.raft_silent(),
                 lost,

@@ -11,7 +11,6 @@ use understudy_engine::Engine;
 use understudy_replication::ReceiverTiming;
 use understudy_rules::settings::{SETTINGS, Settings, for_log};
 use understudy_rules::state::ClusterState;
-use understudy_types::Feature;
 
 use crate::node::NodeHandles;
 
@@ -31,9 +30,6 @@ impl AppliedSettings {
     /// Called with every cluster state, including the first one.
     pub fn apply(&mut self, node: &NodeHandles, cluster: &ClusterState, engine: Option<&Engine>) {
         let new = &cluster.settings;
-        if let Some(engine) = engine {
-            apply_version(cluster, engine);
-        }
         let was_member = std::mem::replace(&mut self.is_member, cluster.members.contains_key(&node.me.node_id));
         if self.last.as_ref() == Some(new) {
             return;
@@ -68,16 +64,6 @@ impl AppliedSettings {
         node.upstream.set_sender_settings(settings.into());
         let timing = ReceiverTiming::from(settings);
         self.receiver_timing.send_if_modified(|present| std::mem::replace(present, timing) != timing);
-    }
-}
-
-/// Also called after the data was opened.
-pub(super) fn apply_version(cluster: &ClusterState, engine: &Engine) {
-    if cluster.version.check(Feature::Transactions).is_ok() {
-        engine.allow_metadata();
-    }
-    if cluster.version.check(Feature::CommitUsers).is_ok() {
-        engine.allow_users();
     }
 }
 

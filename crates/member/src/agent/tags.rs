@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use understudy_raft::Control;
 use understudy_rules::state::command::{Command, Outcome};
 use understudy_rules::state::{ClusterState, Member, Tags};
-use understudy_types::{Feature, NodeId, WatchReceiverExt};
+use understudy_types::{NodeId, WatchReceiverExt};
 
 /// The pause between two proposals for the same cluster state. A proposal fails if the state has changed or Raft has no leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -21,23 +21,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// would be rejected now.
 fn plan(tags: &Tags, me: NodeId, state: &ClusterState) -> Option<Command> {
     let member = state.members.get(&me)?;
-    let mut tags = tags.clone();
-    if state.version.check(Feature::Sites).is_err() {
-        tags.site.clear();
-    }
-    if state.version.check(Feature::Cascading).is_err() {
-        tags.upstream = None;
-    }
-    if state.version.check(Feature::StandbySettings).is_err() {
-        tags.apply_delay_ms = 0;
-    }
-    if state.version.check(Feature::EtcdUrls).is_err() {
-        tags.etcd_url.clear();
-    }
     let is_listed = tags.no_sync && state.sync.members.contains(&me);
-    let is_too_early = state.election.is_some() && state.version.check(Feature::Repairs).is_err();
-    let must_wait = is_too_early || is_listed || prevents_promotion(&tags, me, state);
-    (member.tags != tags && !must_wait).then_some(Command::Retag { generation: state.generation, node: me, tags })
+    if member.tags == *tags || is_listed || prevents_promotion(tags, me, state) {
+        return None;
+    }
+    Some(Command::Retag { generation: state.generation, node: me, tags: tags.clone() })
 }
 
 /// Whether no member could be promoted with these tags. The command would always be rejected.
@@ -52,7 +40,7 @@ fn prevents_promotion(tags: &Tags, me: NodeId, state: &ClusterState) -> bool {
 /// Writes the tags to the cluster state whenever they differ there, until `stop` is cancelled.
 pub async fn keep(control: Control, me: NodeId, mut wanted: watch::Receiver<Tags>, stop: CancellationToken) {
     let mut states = control.state();
-    let (mut is_warned, mut is_warned_of_version) = (false, false);
+    let mut is_warned = false;
     loop {
         let (state, tags) = (states.get_and_update(), wanted.get_and_update());
         let prevents_promotion = prevents_promotion(&tags, me, &state.state);
@@ -64,15 +52,6 @@ pub async fn keep(control: Control, me: NodeId, mut wanted: watch::Receiver<Tags
             );
         }
         is_warned = prevents_promotion;
-        let is_too_new = tags.apply_delay_ms > 0
-            && state.state.is_bootstrapped()
-            && state.state.version.check(Feature::StandbySettings).is_err();
-        if is_too_new && !is_warned_of_version {
-            tracing::warn!(
-                "recovery_min_apply_delay delays nothing until all members are upgraded, but already keeps this node off the sync list"
-            );
-        }
-        is_warned_of_version = is_too_new;
         let Some(command) = plan(&tags, me, &state.state) else {
             tokio::select! {
                 () = stop.cancelled() => return,

@@ -9,7 +9,7 @@ use understudy_backup::repository::poll::{HOURLY, Poll, WatchedObject};
 use understudy_backup::repository::{KeyError, Repository, RepositoryError};
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::Command;
-use understudy_types::{Backoff, Feature, WatchExt};
+use understudy_types::{Backoff, WatchExt};
 
 use crate::node::NodeHandles;
 use crate::tasks::Task;
@@ -23,7 +23,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until it is dropped.
 pub(crate) async fn keep_checked(node: Arc<NodeHandles>) {
-    let pins = |view: &NodeView| view.primary_of.is_some() && view.cluster.version.check(Feature::PinnedKey).is_ok();
+    let pins = |view: &NodeView| view.primary_of.is_some();
     let subject = |view: &NodeView| {
         let settings = &view.cluster.settings;
         (settings.archive_url.clone(), settings.archive_encryption, pins(view))

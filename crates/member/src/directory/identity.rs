@@ -4,7 +4,6 @@
 //! with the directory. So a node that lost its data directory is a new node: it never votes, seals or acknowledges
 //! under the old id.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -13,7 +12,7 @@ use understudy_backup::restore::RestoreError;
 use understudy_backup::seed::SeedError;
 use understudy_types::data_dir::IDENTITY;
 use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
-use understudy_types::{NodeId, NodeName, SegmentSize, SystemId};
+use understudy_types::{FileError, NodeId, NodeName, SegmentSize, SystemId};
 use understudy_wal::files::Files;
 use understudy_wal::small_file::{self, FileState};
 
@@ -41,10 +40,10 @@ pub struct Identity {
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     #[error(
-        "cannot {action} {path}: {source}; check that the directory exists, is writable by user id {} and has free space",
-        rustix::process::geteuid().as_raw()
+        "{0}; check that the directory exists, is writable by user id {user} and has free space",
+        user = rustix::process::geteuid().as_raw()
     )]
-    Io { action: &'static str, path: PathBuf, source: io::Error },
+    Io(#[from] FileError),
     #[error("data directory {path} is in use by another server; stop that server, or choose another --data-dir")]
     Locked { path: PathBuf },
     #[error(
@@ -91,12 +90,6 @@ pub enum DataDirError {
     Random(getrandom::Error),
 }
 
-/// For `map_err`.
-pub(crate) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
-    let path = path.to_owned();
-    move |source| DataDirError::Io { action, path, source }
-}
-
 /// Returns a random number that is not zero.
 pub fn random_u64() -> Result<u64, DataDirError> {
     loop {
@@ -129,12 +122,12 @@ impl Identity {
 
     pub(super) fn write(&self, files: &dyn Files, dir: &Path) -> Result<(), DataDirError> {
         let path = dir.join(IDENTITY);
-        small_file::write(files, &path, self).map_err(failed("write", &path))
+        Ok(small_file::write(files, &path, self).map_err(FileError::of("write", &path))?)
     }
 
     pub(super) fn read(files: &dyn Files, dir: &Path) -> Result<Option<Self>, DataDirError> {
         let path = dir.join(IDENTITY);
-        let fields: serde_json::Value = match small_file::read(files, &path).map_err(failed("read", &path))? {
+        let fields: serde_json::Value = match small_file::read(files, &path).map_err(FileError::of("read", &path))? {
             FileState::Intact(fields) => fields,
             FileState::Missing => return Ok(None),
             FileState::Faulty(why) => return Err(DataDirError::IdentityLost { path, why }),

@@ -33,11 +33,11 @@ use understudy_store::{RocksConfig, RocksStore, Store, marked_damage};
 use understudy_types::data_dir::{
     self as names, DAMAGED, DAMAGED_NEW, Listing, Move, RAFT, RAFT_DAMAGED, STORE, State, WAL,
 };
-use understudy_types::{NodeId, Position, SystemId};
+use understudy_types::{FileError, NodeId, Position, SystemId};
 use understudy_wal::files::{Files, RealFiles, replace_file};
 use understudy_wal::{placement, small_file};
 
-use super::identity::{DataDirError, failed};
+use super::identity::DataDirError;
 use super::reseed::Order;
 use super::start::state_of;
 use crate::mesh::admission::Revert;
@@ -104,7 +104,7 @@ impl Note {
             Self::Shown => names::SHOWN,
         });
         let removed = files.remove(&path).and_then(|()| files.sync_dir(dir));
-        unless_missing(removed).map_err(failed("remove", &path))
+        Ok(unless_missing(removed).map_err(FileError::of("remove", &path))?)
     }
 }
 
@@ -127,7 +127,7 @@ pub(super) fn set_store_aside(dir: &Path, _: &Proof) -> Result<Option<PathBuf>, 
 pub(crate) fn begin_swap(dir: &Path, at: Position, order: Option<Order>, _: &Proof) -> Moved {
     let path = dir.join(names::SEED_ORDER);
     match order {
-        Some(order) => small_file::write(&RealFiles, &path, &order).map_err(failed("write", &path))?,
+        Some(order) => small_file::write(&RealFiles, &path, &order).map_err(FileError::of("write", &path))?,
         None => Note::SeedOrder.remove(&RealFiles, dir)?,
     }
     Ok(swap::mark_complete(dir, at).map_err(Box::new)?)
@@ -136,7 +136,7 @@ pub(crate) fn begin_swap(dir: &Path, at: Position, order: Option<Order>, _: &Pro
 /// The next start sets the files of `node` aside, and joins `peers` as a new node.
 pub(crate) fn begin_vacating(dir: &Path, node: NodeId, peers: &[String], _: &Proof) -> Moved {
     let path = dir.join(names::FORMER_PEERS);
-    replace_file(&RealFiles, &path, peers.join("\n").as_bytes()).map_err(failed("write", &path))?;
+    replace_file(&RealFiles, &path, peers.join("\n").as_bytes()).map_err(FileError::of("write", &path))?;
     create(dir, &format!("{}{node}.new", names::FORMER_PREFIX))
 }
 
@@ -211,7 +211,7 @@ fn keep_earlier_copy(dir: &Path, number: u64) -> Moved {
     // A WAL disk has one place for WAL that was set aside, so this link would lead to that of another store.
     let wal = earlier.join(WAL);
     if wal.is_symlink() {
-        fs::remove_file(&wal).map_err(failed("remove", &wal))?;
+        fs::remove_file(&wal).map_err(FileError::of("remove", &wal))?;
     }
     rename(&earlier, &dir.join(free_copy_name(dir, number)?))
 }
@@ -224,7 +224,7 @@ fn free_copy_name(dir: &Path, mut number: u64) -> Result<String, DataDirError> {
 }
 
 fn vacate(dir: &Path, filling: &Path) -> Moved {
-    let Listing(all) = placement::list(dir).map_err(failed("list", dir))?;
+    let Listing(all) = placement::list(dir).map_err(FileError::of("list", dir))?;
     let own = all.iter().map(String::as_str).filter(|name| !names::outlasts_node(name) && !name.contains('/'));
     move_with_wal(dir, own, filling)?;
 
@@ -237,39 +237,39 @@ fn unstage(dir: &Path) -> Moved {
     let staged = dir.join(names::STAGED);
     let wal = staged.join(WAL);
     if exists(&wal)? {
-        placement::replace(&dir.join(WAL), &wal).map_err(failed("move", &wal))?;
+        placement::replace(&dir.join(WAL), &wal).map_err(FileError::of("move", &wal))?;
     }
     for part in [STORE, names::RESTORED] {
         rename(&staged.join(part), &dir.join(part))?;
     }
 
     remove_tree(&staged)?;
-    RealFiles.sync_dir(dir).map_err(failed("sync", dir))
+    Ok(RealFiles.sync_dir(dir).map_err(FileError::of("sync", dir))?)
 }
 
 fn move_with_wal<'a>(dir: &Path, parts: impl IntoIterator<Item = &'a str>, to: &Path) -> Moved {
     let wal = dir.join(WAL);
-    placement::set_aside(&wal, &to.join(WAL)).map_err(failed("move", &wal))?;
+    placement::set_aside(&wal, &to.join(WAL)).map_err(FileError::of("move", &wal))?;
     parts.into_iter().try_for_each(|part| rename(&dir.join(part), &to.join(part)))
 }
 
 /// A read error must not pass for a missing file.
 fn exists(path: &Path) -> Result<bool, DataDirError> {
-    path.try_exists().map_err(failed("read", path))
+    Ok(path.try_exists().map_err(FileError::of("read", path))?)
 }
 
 fn create(dir: &Path, name: &str) -> Moved {
     let path = dir.join(name);
-    fs::create_dir_all(&path).and_then(|()| RealFiles.sync_dir(dir)).map_err(failed("create", &path))
+    Ok(fs::create_dir_all(&path).and_then(|()| RealFiles.sync_dir(dir)).map_err(FileError::of("create", &path))?)
 }
 
 /// Succeeds if `from` has moved already.
 fn rename(from: &Path, to: &Path) -> Moved {
-    unless_missing(placement::rename_durably(from, to)).map_err(failed("move", from))
+    Ok(unless_missing(placement::rename_durably(from, to)).map_err(FileError::of("move", from))?)
 }
 
 fn remove_tree(path: &Path) -> Moved {
-    placement::remove_tree(path).map_err(failed("remove", path))
+    Ok(placement::remove_tree(path).map_err(FileError::of("remove", path))?)
 }
 
 fn unless_missing(outcome: io::Result<()>) -> io::Result<()> {

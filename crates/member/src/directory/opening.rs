@@ -16,11 +16,11 @@ use understudy_rules::resources::memory::MemoryPlan;
 use understudy_store::{RocksConfig, RocksStore, check_replayable, forget_passed_fault};
 use understudy_types::data_dir::{DAMAGE_FOUND, STORE, WAL, WAL_SERIAL, WAL_WATERMARK};
 use understudy_types::text::with_causes;
-use understudy_types::{SegmentSize, SystemId, WatchExt, run_blocking};
+use understudy_types::{FileError, SegmentSize, SystemId, WatchExt, run_blocking};
 use understudy_wal::files::{RealFiles, read_file};
 use understudy_wal::{OfflineLog, ReadOnlyFiles, small_file};
 
-use crate::directory::identity::{DataDirError, failed};
+use crate::directory::identity::DataDirError;
 use crate::directory::moves::{self, Note, Proof};
 use crate::directory::promises::{PromiseFile, Promises};
 use crate::directory::shown::VisibleMark;
@@ -113,7 +113,7 @@ impl DataOpener {
         let has_waited = is_only_copy || self.joined_at.is_some_and(|at| at.elapsed() >= FAILURE_MEMORY);
         run_blocking(move || {
             let watermark = dir.join(WAL_WATERMARK);
-            if promises.has_log && !watermark.try_exists().map_err(failed("read", &watermark))? {
+            if promises.has_log && !watermark.try_exists().map_err(FileError::of("read", &watermark))? {
                 return Ok(Some(format!("{} is missing, so the WAL is lost or not mounted", watermark.display())));
             }
 
@@ -134,7 +134,7 @@ impl DataOpener {
 /// Why the WAL in `dir` may be one that the node has given up, and that has returned with its disk. Blocks on IO.
 pub(super) fn replaced_wal(dir: &Path, promises: Promises) -> Result<Option<String>, DataDirError> {
     let serial = dir.join(WAL_SERIAL);
-    let stored = small_file::read(&RealFiles, &serial).map_err(failed("read", &serial))?.intact();
+    let stored = small_file::read(&RealFiles, &serial).map_err(FileError::of("read", &serial))?.intact();
     let is_replaced = promises.wal_serial > 0 && !promises.damaged && stored != Some(promises.wal_serial);
     Ok(is_replaced
         .then(|| format!("{} is not that of its last WAL, which may lie below the mount point", serial.display())))
@@ -143,7 +143,7 @@ pub(super) fn replaced_wal(dir: &Path, promises: Promises) -> Result<Option<Stri
 /// The fault on which the engine of an earlier process has failed. Blocks on IO.
 pub(super) fn last_failure(dir: &Path) -> Result<Option<String>, DataDirError> {
     let path = dir.join(DAMAGE_FOUND);
-    let text = read_file(&RealFiles, &path).map_err(failed("read", &path))?;
+    let text = read_file(&RealFiles, &path).map_err(FileError::of("read", &path))?;
     Ok(text.map(|bytes| String::from_utf8_lossy(&bytes).trim_end().to_owned()))
 }
 

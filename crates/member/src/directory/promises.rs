@@ -10,12 +10,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use understudy_rules::members::roster::HighWaterMarks;
 use understudy_rules::state::ClusterState;
+use understudy_types::FileError;
 use understudy_types::TimelineId;
 use understudy_types::data_dir::{PROMISES, WAL_SERIAL};
 use understudy_wal::files::Files;
 use understudy_wal::small_file::{self, FileState};
 
-use crate::directory::identity::{DataDirError, failed};
+use crate::directory::identity::DataDirError;
 
 /// The content of the `promises` file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -52,7 +53,7 @@ impl PromiseFile {
     /// something.
     pub fn open(files: Arc<dyn Files>, dir: &Path, may_have_promised: bool) -> Result<Self, DataDirError> {
         let path = dir.join(PROMISES);
-        match small_file::read(&*files, &path).map_err(failed("read", &path))? {
+        match small_file::read(&*files, &path).map_err(FileError::of("read", &path))? {
             FileState::Intact(promises) => Ok(Self { files, path, promises }),
             FileState::Faulty(why) if may_have_promised => Err(DataDirError::PromisesLost { path, why }),
             FileState::Missing if may_have_promised => {
@@ -85,7 +86,7 @@ impl PromiseFile {
     }
 
     fn write(&self, promises: Promises) -> Result<(), DataDirError> {
-        small_file::write(&*self.files, &self.path, &promises).map_err(failed("write", &self.path))
+        Ok(small_file::write(&*self.files, &self.path, &promises).map_err(FileError::of("write", &self.path))?)
     }
 
     /// Seals for `timeline`. A seal for a higher timeline remains.
@@ -138,7 +139,7 @@ impl PromiseFile {
         if self.promises.damaged && wal_serial > 0 {
             wal_serial += 1;
             let path = self.path.with_file_name(WAL_SERIAL);
-            small_file::write(&*self.files, &path, &wal_serial).map_err(failed("write", &path))?;
+            small_file::write(&*self.files, &path, &wal_serial).map_err(FileError::of("write", &path))?;
         }
         self.replace(Promises { has_log: true, wal_serial, ..self.promises })
     }

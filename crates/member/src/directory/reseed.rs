@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use understudy_types::{Generation, SystemId};
+use understudy_types::{FileError, Generation, SystemId};
 use understudy_wal::files::RealFiles;
 use understudy_wal::small_file;
 
-use crate::directory::identity::{DataDirError, failed};
+use crate::directory::identity::DataDirError;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Order {
@@ -21,6 +21,6 @@ pub(crate) struct Order {
 impl Order {
     /// Without the file, an order is at worst carried out again. Blocks on IO.
     pub fn read(path: &Path) -> Result<Option<Self>, DataDirError> {
-        Ok(small_file::read(&RealFiles, path).map_err(failed("read", path))?.intact())
+        Ok(small_file::read(&RealFiles, path).map_err(FileError::of("read", path))?.intact())
     }
 }

@@ -11,11 +11,11 @@ use understudy_backup::follow::recovery::Recovery;
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::{ownership, private, restore};
 use understudy_types::data_dir::{IDENTITY, LOCK, State, WAL};
-use understudy_types::{NodeName, SegmentSize, SystemId, run_blocking};
+use understudy_types::{FileError, NodeName, SegmentSize, SystemId, run_blocking};
 use understudy_wal::files::{Files, RealFiles};
 use understudy_wal::placement;
 
-use super::identity::{DataDirError, Identity, failed};
+use super::identity::{DataDirError, Identity};
 use super::moves::{self, Note};
 
 /// A server that is being stopped keeps its lock a moment longer than its ports.
@@ -37,7 +37,7 @@ pub struct DataDir {
 
 /// Blocks on IO.
 pub(crate) fn state_of(path: &Path) -> Result<State, DataDirError> {
-    Ok(placement::list(path).map_err(failed("list", path))?.state())
+    Ok(placement::list(path).map_err(FileError::of("list", path))?.state())
 }
 
 impl DataDir {
@@ -50,8 +50,8 @@ impl DataDir {
         name: &NodeName,
         segment_size: SegmentSize,
     ) -> Result<Self, DataDirError> {
-        fs::create_dir_all(path).map_err(failed("create the data directory", path))?;
-        placement::check_link(&path.join(WAL)).map_err(failed("open", &path.join(WAL)))?;
+        fs::create_dir_all(path).map_err(FileError::of("create the data directory", path))?;
+        placement::check_link(&path.join(WAL)).map_err(FileError::of("open", &path.join(WAL)))?;
         let lock = lock(path)?;
         // A directory of another format is refused before anything moves.
         Identity::read(files, path)?;
@@ -78,7 +78,7 @@ impl DataDir {
                     break (None, None);
                 }
                 State::Empty => {
-                    private::restrict(path).map_err(failed("protect", path))?;
+                    private::restrict(path).map_err(FileError::of("protect", path))?;
                     break (None, None);
                 }
                 State::IdentityLost => return Err(identity_missing(path)),
@@ -187,14 +187,15 @@ fn lock(dir: &Path) -> Result<File, DataDirError> {
     }
 
     let path = dir.join(LOCK);
-    let file = File::options().create(true).truncate(false).write(true).open(&path).map_err(failed("open", &path))?;
+    let file =
+        File::options().create(true).truncate(false).write(true).open(&path).map_err(FileError::of("open", &path))?;
     let until = Instant::now() + LOCK_WAIT_MAX;
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(file),
             Err(Errno::WOULDBLOCK) if Instant::now() < until => std::thread::sleep(LOCK_INTERVAL),
             Err(Errno::WOULDBLOCK) => return Err(DataDirError::Locked { path: dir.to_owned() }),
-            Err(other) => return Err(failed("lock", &path)(other.into())),
+            Err(other) => return Err(FileError::of("lock", &path)(other.into()).into()),
         }
     }
 }

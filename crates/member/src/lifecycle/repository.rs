@@ -10,7 +10,7 @@ use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_rules::lifecycle::{Fence, Successor, SuccessorKind};
 use understudy_rules::settings::{ArchiveMode, Settings};
 use understudy_rules::state::ClusterState;
-use understudy_types::{Feature, SystemId, WatchExt, WatchReceiverExt, command_for, unix_ms};
+use understudy_types::{SystemId, WatchExt, WatchReceiverExt, command_for, unix_ms};
 
 use super::{ending, overlap};
 use crate::mesh::foreign::is_self_or_ancestor;
@@ -178,9 +178,7 @@ pub(super) async fn is_own(node: &NodeHandles, repository: &Repository, state: &
     archive.check_history(&state.history).await.is_ok_and(|stored| stored == state.timeline())
 }
 
-/// `None` while a member with an older binary could become the primary, whose silence would look like an outage.
 fn liveness_note(view: &NodeView) -> Option<LivenessNote> {
-    view.cluster.version.check(Feature::Lifecycle).ok()?;
     let settings = &view.cluster.settings;
     Some(LivenessNote {
         time_ms: unix_ms(),

@@ -25,6 +25,7 @@ use understudy_types::{
     ClusterVersion, NodeId, NodeName, SegmentSize, SystemId, WatchExt, WatchReceiverExt, command_for,
 };
 
+use crate::mesh::upgrade::check_release;
 use crate::node::NodeHandles;
 
 /// One round trip for the connection, and one for the call.
@@ -117,7 +118,7 @@ pub fn kind_of(answer: &IdentifyResponse) -> MemberKind {
     MemberKind::from_flags(answer.witness, answer.non_voter)
 }
 
-/// Site, upstream and the etcd URL are missing, because older members could not read them; [`crate::agent::tags`] adds them.
+/// The answer lacks the site, the upstream and the etcd URL; [`crate::agent::tags`] adds them.
 pub fn tags_of(answer: &IdentifyResponse) -> Tags {
     Tags {
         failover_priority: answer.failover_priority,
@@ -128,8 +129,9 @@ pub fn tags_of(answer: &IdentifyResponse) -> Tags {
     }
 }
 
-/// Returns `None` if the answer is invalid.
+/// Returns `None` if the answer is invalid, or comes from a server that is too old to found a cluster with.
 fn parse_answer(answer: IdentifyResponse) -> Option<Answer> {
+    check_release(&answer).ok()?;
     let identity = IdentifyAnswer {
         node_id: NodeId::new(answer.node_id),
         name: answer.name.parse().ok()?,
@@ -363,8 +365,7 @@ async fn first_command(
         return None;
     }
 
-    let InitialState { system_id, mut settings, origin, initial_users: access } = founding.clone();
-    settings.limit_defaults_to(version);
+    let InitialState { system_id, settings, origin, initial_users: access } = founding.clone();
     Some(Command::Bootstrap { system_id, members, segment_size: segment_size?, settings, origin, version, access })
 }
 

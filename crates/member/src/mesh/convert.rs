@@ -162,7 +162,6 @@ fn peers_to_wire(peers: &PeerReport) -> internal::PeerReport {
         lost: peers.lost.iter().map(|node| node.get()).collect(),
         primary_heard_ms_ago: peers.primary_heard_ms_ago,
         short_timeout_ms: peers.short_timeout_ms,
-        primary_refused: peers.primary_refused,
         raft_leader: peers.raft_leader.map(NodeId::get),
         raft_silent: peers.raft_silent.iter().map(|node| node.get()).collect(),
     }
@@ -174,7 +173,6 @@ fn peers_from_wire(peers: internal::PeerReport) -> PeerReport {
         lost: peers.lost.into_iter().map(NodeId::new).collect(),
         primary_heard_ms_ago: peers.primary_heard_ms_ago,
         short_timeout_ms: peers.short_timeout_ms,
-        primary_refused: peers.primary_refused,
         raft_leader: peers.raft_leader.map(NodeId::new),
         raft_silent: peers.raft_silent.into_iter().map(NodeId::new).collect(),
     }

@@ -11,7 +11,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use understudy_api::internal::mesh_client::MeshClient;
 use understudy_api::internal::mesh_message::Kind;
-use understudy_api::old_texts;
 use understudy_net::dial::describe;
 use understudy_net::{DialError, Tuning};
 use understudy_types::{Backoff, NodeId, SystemId, WatchExt};
@@ -84,7 +83,7 @@ impl Dialer {
         let successor = status.metadata().get(SUCCESSOR_HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
         let Some(system_id) = successor.map(SystemId::new) else {
             let why = describe(status);
-            let is_removed = status.metadata().contains_key(REMOVED_HEADER) || old_texts::says_removed(&why);
+            let is_removed = status.metadata().contains_key(REMOVED_HEADER);
             return if is_removed { Link::Removed { why } } else { Link::Down { why } };
         };
 

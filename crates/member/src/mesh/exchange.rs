@@ -4,6 +4,8 @@
 //! stream only while its own stream in the other direction does not work. So two nodes still exchange heartbeats if a
 //! firewall allows connections in one direction only.
 
+use std::time::Duration;
+
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
@@ -11,7 +13,7 @@ use understudy_api::internal::mesh_message::Kind;
 use understudy_api::internal::{Beat, BeatReply, Greeting, MeshMessage};
 use understudy_rules::members::roster::Route;
 use understudy_rules::reads::confirm::confirms;
-use understudy_types::{Incarnation, NodeId, TimelineId, WatchExt};
+use understudy_types::{ClusterVersion, Incarnation, NodeId, TimelineId, WatchExt};
 
 use super::{Answer, MeshEvent, MeshHandles, OutgoingHeartbeat, VoterState};
 use crate::mesh::convert;
@@ -19,6 +21,10 @@ use crate::mesh::convert;
 /// The number of messages that wait to be sent. If the connection is stuck, further messages are dropped, because they
 /// would be outdated when they are sent.
 pub(super) const MESSAGES_QUEUED_MAX: usize = 16;
+
+/// The pause before the heartbeat of an old release is refused. Its first heartbeat has no report and is answered, so it would
+/// otherwise open the next stream at once.
+const OLD_RELEASE_PAUSE: Duration = Duration::from_millis(500);
 
 /// A heartbeat that was sent and not answered yet.
 struct Sent {
@@ -120,6 +126,12 @@ impl Exchange {
             return Err(Status::invalid_argument(format!(
                 "received a heartbeat of node {node} on the stream of node {peer}"
             )));
+        }
+        if let Some(report) = &heartbeat.report
+            && let Err(old) = ClusterVersion::new(report.newest_version).check_peer(|| format!("node {}", self.peer))
+        {
+            tokio::time::sleep(OLD_RELEASE_PAUSE).await;
+            return Err(Status::failed_precondition(old.to_string()));
         }
         let met = self.meet(heartbeat.incarnation, heartbeat.greeting.as_ref(), false);
         let greeting = heartbeat.greeting.and_then(|_| self.handles.peer_filter.greeting(self.peer));

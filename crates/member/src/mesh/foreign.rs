@@ -17,9 +17,9 @@ use understudy_types::{SystemId, WatchExt, WatchReceiverExt, address};
 use crate::node::NodeHandles;
 use crate::tasks::Task;
 
-/// The header of a heartbeat stream with the address that the sender has for the member. Older servers do not send it.
+/// The header of a heartbeat stream with the address that the sender has for the member.
 pub(super) const ADDRESS_HEADER: &str = "understudy-target-address";
-/// The header with the address of the sender itself. Older servers do not send it.
+/// The header with the address of the sender itself.
 pub(super) const SENDER_HEADER: &str = "understudy-sender-address";
 /// A cluster that has not called for this time is not reported any more.
 const SILENCE_MAX: Duration = Duration::from_secs(5);

@@ -25,8 +25,8 @@ use understudy_api::internal::joining_client::JoiningClient;
 use understudy_api::internal::{JoinRequest, JoinResponse};
 use understudy_net::Tuning;
 use understudy_net::dial::describe;
+use understudy_types::SystemId;
 use understudy_types::text::KEEP_OLD_DIRECTORY;
-use understudy_types::{ClusterVersion, Feature, SystemId};
 
 pub use self::service::JoinService;
 use crate::error::NodeError;
@@ -37,10 +37,6 @@ use crate::node::NodeHandles;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// The pause between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// What a non-voter says about a member of an earlier release.
-pub(super) const TOO_OLD_FOR_NON_VOTERS: &str =
-    "its binary is too old for a non-voter, and would give it a vote; first upgrade every member to 0.6.0 or later";
 
 /// A member did not add this node.
 enum Refusal {
@@ -81,10 +77,6 @@ async fn ask_all(node: &NodeHandles, addresses: &[String]) -> Result<JoinRespons
 
 async fn ask(node: &NodeHandles, address: &str) -> Result<JoinResponse, Refusal> {
     let asking = async {
-        if !node.config.kind.gets_vote() {
-            check_knows_non_voters(node, address).await?;
-        }
-
         let channel = node.machine.dialer.connect(address, &Tuning::PEER).await;
         let channel = channel.map_err(|error| Refusal::ForNow(error.to_string()))?;
         let request = JoinRequest {
@@ -109,16 +101,6 @@ async fn ask(node: &NodeHandles, address: &str) -> Result<JoinResponse, Refusal>
     };
     let late = |_| Refusal::ForNow(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()));
     tokio::time::timeout(REQUEST_TIMEOUT, asking).await.map_err(late)?
-}
-
-/// Fails with the right advice if the member at `address` is too old for non-voters. Safety does not depend on this check: an
-/// empty non-voter never tells such a member its identity, which every way of adding a node needs.
-async fn check_knows_non_voters(node: &NodeHandles, address: &str) -> Result<(), Refusal> {
-    let Some(member) = identify(&node.machine.dialer, address).await else { return Ok(()) };
-    if ClusterVersion::new(member.newest_version) < Feature::NonVoters.since() {
-        return Err(Refusal::ForNow(TOO_OLD_FOR_NON_VOTERS.to_owned()));
-    }
-    Ok(())
 }
 
 /// A node that belongs to a cluster ignores the addresses. Logs an error if they belong to another cluster, because the

@@ -15,11 +15,10 @@ use understudy_api::internal::{Beat, IdentifyRequest, IdentifyResponse, MeshMess
 use understudy_net::member_channel::wrong_node;
 use understudy_net::peer_identity::PeerIdentity;
 use understudy_types::text::KEEP_OLD_DIRECTORY;
-use understudy_types::{NodeId, SystemId, WatchExt, command_for};
+use understudy_types::{NodeId, OldRelease, SystemId, WatchExt, command_for};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
 use super::foreign::{ADDRESS_HEADER, SENDER_HEADER};
-use super::join::TOO_OLD_FOR_NON_VOTERS;
 use super::schedule::HeartbeatSchedule;
 use super::{MeshEvent, MeshHandles, REMOVED_HEADER, RemovedNodes, SUCCESSOR_HEADER};
 
@@ -33,7 +32,7 @@ pub type Identify = Box<dyn Fn() -> IdentifyResponse + Send + Sync>;
 pub struct MeshService {
     handles: MeshHandles,
     identify: Identify,
-    /// Logs the first refusal of a member that is too old for this non-voter.
+    /// Logs the first refusal of a member that is too old for this node.
     warn_of_old_member: Once,
     stop: CancellationToken,
 }
@@ -199,8 +198,8 @@ impl Mesh for MeshService {
 
         // A member adds or substitutes only a node that has answered this call as an empty one.
         let identity = (self.identify)();
-        if identity.non_voter && identity.empty && !knows_non_voters {
-            let why = TOO_OLD_FOR_NON_VOTERS;
+        if identity.empty && !knows_non_voters {
+            let why = OldRelease { peer: "the caller".to_owned() }.to_string();
             self.warn_of_old_member.call_once(|| tracing::warn!(why, "refused to be added by a member"));
             return Err(Status::failed_precondition(why));
         }
@@ -293,8 +292,7 @@ mod tests {
         let unbound = Beat { system_id: 0, ..heartbeat(2, 4) };
         assert!(check(&handles, "c", &unbound).is_ok(), "a new node belongs to no cluster yet");
         handles.removed.send_replace(RemovedNodes { nodes: [NodeId::new(2)].into(), ..RemovedNodes::default() });
-        let refusal = check(&handles, "c", &heartbeat(2, 4)).expect_err("refused");
-        assert!(understudy_api::old_texts::says_removed(refusal.message()));
+        check(&handles, "c", &heartbeat(2, 4)).expect_err("refused");
     }
 
     #[test]

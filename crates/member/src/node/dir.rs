@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use understudy_backup::checkpoint::Checkpoints;
 use understudy_rules::resources::disk::DiskSpace;
 use understudy_types::data_dir::{IDENTITY, PROMISES, STORE};
-use understudy_types::{NodeId, SystemId};
+use understudy_types::{FileError, NodeId, SystemId};
 use understudy_wal::small_file;
 
 use super::start::check_starts_alone;
@@ -38,8 +38,7 @@ impl NodeDir {
             config.disk_reserve,
             data_dir.identity().segment_size,
         );
-        let failed = |source| DataDirError::Io { action: "measure", path: config.data_dir.clone(), source };
-        let space = space.map_err(failed)?;
+        let space = space.map_err(FileError::of("measure", &config.data_dir)).map_err(DataDirError::from)?;
         if config.data_dir.join(STORE).is_symlink() {
             tracing::warn!(
                 "store/ is a link, which a seed replaces by a directory; only wal/ can have a disk of its own"

@@ -11,7 +11,7 @@ use understudy_net::Dialer;
 use understudy_raft::{Control, ControlConfig};
 use understudy_rules::state::rewind::Rewind;
 use understudy_types::data_dir::{CHECKPOINTS, RAFT, State};
-use understudy_types::{SystemId, WatchExt};
+use understudy_types::{FileError, SystemId, WatchExt};
 
 use super::{NodeConfig, NodeError};
 use crate::directory::identity::DataDirError;
@@ -120,7 +120,7 @@ pub(super) async fn start_raft(
     .await?;
     // The log has the password hashes and the key for tokens, and an older binary may have created the data directory for all to read.
     let path = raft_parent(config, loss).join(RAFT);
-    private::restrict(&path).map_err(|source| DataDirError::Io { action: "protect", path, source })?;
+    private::restrict(&path).map_err(FileError::of("protect", &path)).map_err(DataDirError::from)?;
     let is_new = data_dir.identity().system_id == SystemId::default();
     let access = control.state().with(|applied| Arc::clone(&applied.state.access));
     let admin = config.initial_admin.as_ref().filter(|_| is_new);

@@ -19,8 +19,8 @@ use super::{Network, client_on};
 use crate::heartbeats::Heartbeats;
 use crate::timing;
 use crate::wire::{
-    AppendReply, AppendRequest, AppendResult, Ballot, BallotReply, BallotRequest, Snapshot, SnapshotHead,
-    SnapshotReply, TransferReply, TransferRequest, TypeConfig, Vote, decode, encode,
+    AppendReply, AppendRequest, AppendResult, BallotReply, BallotRequest, Snapshot, SnapshotHead, SnapshotReply,
+    TransferReply, TransferRequest, TypeConfig, Vote, decode, encode,
 };
 
 type RpcError = RPCError<TypeConfig>;
@@ -212,7 +212,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 
     async fn vote(&mut self, request: BallotRequest, option: RPCOption) -> Result<BallotReply, RpcError> {
         self.line.network.check_candidate(&request).map_err(CallError::Barred)?;
-        Ok(self.line.call(Method::Vote, encode(&Ballot::from(request)), option.hard_ttl()).await?)
+        Ok(self.line.call(Method::Vote, encode(&request), option.hard_ttl()).await?)
     }
 
     async fn pre_vote(&mut self, request: BallotRequest, option: RPCOption) -> Result<BallotReply, RpcError> {

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use understudy_types::limits::{ACCESS_BATCH_BYTES_MAX, ACCESS_BYTES_MAX, ROLES_MAX, USERS_MAX};
-use understudy_types::{ClusterVersion, DurabilityLevel, Feature};
+use understudy_types::{ClusterVersion, DurabilityLevel};
 
 use super::{
     Access, BuiltIn, Caller, HostRule, Name, Need, Password, Range, Ranges, RateLimits, Role, Secret, User, check,
@@ -169,7 +169,7 @@ impl Access {
     /// Like [`Self::changed`], and a new user gets an id if all members of a cluster of this version store it (INV-RIGHTS).
     pub fn changed_in(&self, version: ClusterVersion, change: &Change) -> Result<Self, ChangeError> {
         let mut next = self.changed(change)?;
-        if version.check(Feature::StrictRights).is_ok() {
+        if crate::state::replay::Since::StrictRights.holds_in(version) {
             for (_, user) in next.users.iter_mut().filter(|(name, _)| !self.users.contains_key(*name)) {
                 user.id = next.revision;
             }

@@ -76,7 +76,7 @@ pub fn default_host_rules() -> &'static [HostRule] {
 
 /// One rule a line. `#` begins a comment.
 pub fn parse_host_rules(text: &str) -> Result<Vec<HostRule>, HostRuleError> {
-    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+    let text = text.replace("\r\n", "\n");
     let mut rules = Vec::new();
     for (text, line) in text.split(['\n', '\r']).zip(1..) {
         let text = text.split_once('#').map_or(text, |(rule, _)| rule).trim();
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn rules_are_read_as_people_write_them() {
-        let text = "\u{feff}# TYPE WHO\r\n\r\nHOSTSSL\tann, +ops  10.1.2.3/16 Cert # office\rhost replication ::1 trust\n\
+        let text = "# TYPE WHO\r\n\r\nHOSTSSL\tann, +ops  10.1.2.3/16 Cert # office\rhost replication ::1 trust\n\
                     hostnossl ALL ::ffff:10.0.0.0/104 reject";
         let expected =
             ["hostssl ann,+ops 10.1.0.0/16 cert", "host +replication ::1/128 trust", "hostnossl all 10.0.0.0/8 reject"];

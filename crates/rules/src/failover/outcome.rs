@@ -38,7 +38,7 @@ pub fn why_missed(state: &ClusterState, nodes: &Assessment, from: TimelineId, wa
     let mut reported = state.members.keys().filter_map(|node| nodes.of(*node)?.report.passed_over.as_ref());
     Some(match reported.find(|passed| passed.timeline > from && passed.node == wanted) {
         Some(passed) => format!("{name} was not promoted: {}", passed.why),
-        // Another election came first, or the Raft leader runs an older release.
+        // Another election came first.
         None => format!("{name} was not promoted: the election ({}) chose {}", last.reason, state.name_of(last.node)),
     })
 }

@@ -29,7 +29,7 @@ mod replace;
 mod suspect;
 mod version;
 
-use understudy_types::{Feature, NodeId, TimelineId};
+use understudy_types::{NodeId, TimelineId};
 
 pub use self::leadership::is_fit_to_lead;
 pub use self::suspect::{OPEN_MS_MAX, Suspicion, suspect};
@@ -145,11 +145,6 @@ fn overtake_stray_seal(state: &ClusterState, nodes: &Assessment) -> Option<Comma
         reports().any(|report| report.wal.end.timeline > state.timeline() || report.generation > state.generation);
     if is_state_old {
         return None;
-    }
-
-    // The election skips timelines, which the cluster version must allow first.
-    if state.version.check(Feature::SkippedTimelines).is_err() {
-        return version::raise_version(state, nodes);
     }
 
     let last_primary = state.primary().map(|primary| primary.node);

@@ -118,7 +118,6 @@ impl NodeReport {
             || old.is_stopping != self.is_stopping
             || old.passed_over != self.passed_over
             || old.health.damaged != self.health.damaged
-            || old.peers.primary_refused != self.peers.primary_refused
             || old.peers.lost != self.peers.lost
             || old.peers.exceeded_timeout_ms().is_some() != self.peers.exceeded_timeout_ms().is_some()
             || old.confirmed != self.confirmed
@@ -170,8 +169,6 @@ pub struct PeerReport {
     pub primary_heard_ms_ago: u64,
     /// The silence after which this node suspects the primary, if that is less than `primary_timeout` ([`crate::health::silence`]).
     pub short_timeout_ms: Option<u64>,
-    /// The current primary is among the `lost` nodes. Only Raft leaders of older releases read this.
-    pub primary_refused: bool,
     /// The Raft leader that the node knows.
     pub raft_leader: Option<NodeId>,
     /// On the Raft leader: the members that have not answered its messages for [`crate::health::assess::raft_silence_ms`].

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use understudy_types::{Feature, Generation, Lsn, NodeId, NodeName};
+use understudy_types::{Generation, Lsn, NodeId, NodeName};
 
 use super::verification::{Verdict, Verification};
 use crate::health::assess::{Assessment, Handicap};
 use crate::state::ClusterState;
+use crate::state::replay::Since;
 
 /// The primary copies each suspicion into the repository at once, so older ones matter only while that is away.
 const PERIODS_MAX: usize = 16;
@@ -75,8 +76,7 @@ impl SuspectBackups {
 
 /// `state` already has `result`, but still the generation before it.
 pub(super) fn note_verification(state: &mut ClusterState, result: &Verification) {
-    // An older member would apply the command without this.
-    if state.version.check(Feature::BackupChecks).is_err() {
+    if !Since::BackupChecks.holds_in(state.version) {
         return;
     }
 
@@ -95,7 +95,7 @@ pub(super) fn note_verification(state: &mut ClusterState, result: &Verification)
 /// An operator who replaces the data of a member of the majority has decided that the majority is wrong.
 pub(crate) fn note_reseed(state: &mut ClusterState, node: NodeId) {
     let is_overruled = Verdict::of(state).is_some_and(|verdict| verdict.majority.contains(&node));
-    if is_overruled && state.version.check(Feature::BackupChecks).is_ok() {
+    if is_overruled && Since::BackupChecks.holds_in(state.version) {
         // The verification that the majority has won does not count as a clean one.
         state.suspect_backups.clean.remove(&node);
         suspect_new_backups(state, node);

@@ -12,7 +12,7 @@
 /// |---|---|
 /// | `stored_name` | the field of `Settings`, under whose name Raft stores the value |
 /// | `= default` | the value in a log that is older than the setting, so it must mean the old behavior |
-/// | `since` | the feature that allows a change; only the settings of the first cluster version have none |
+/// | `since` | the feature that allows a change, for a setting that the oldest supported cluster version lacks |
 /// | `new_cluster` | optional: the default of a new cluster, if it is another one |
 /// | `takes` | optional: when a change takes effect, if not at once |
 ///

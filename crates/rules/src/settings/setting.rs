@@ -74,14 +74,14 @@ pub struct Setting {
     pub kind: Kind,
     pub takes: TakesEffect,
     /// The setting can be changed only when the cluster version allows this, because nodes with an older program would
-    /// reject the change. `None` for the settings of the first cluster version.
+    /// reject the change. `None` for the settings of the oldest supported cluster version.
     pub feature: Option<Feature>,
     /// One sentence without a full stop, for the documentation.
     pub doc: &'static str,
 }
 
 impl Setting {
-    /// A setting of the first cluster version that takes effect at once.
+    /// A setting of every supported cluster version that takes effect at once.
     pub(super) const fn new(name: &'static str, kind: Kind, doc: &'static str) -> Self {
         Self { name, kind, takes: TakesEffect::AtOnce, feature: None, doc }
     }

@@ -39,11 +39,10 @@ fn the_table_has_each_setting_once_with_a_description() {
 }
 
 #[test]
-fn only_the_settings_of_the_first_cluster_version_need_no_feature() {
-    // Nodes of version 1 reject other settings. If they rejected a change that newer nodes apply, the cluster states
-    // would differ.
-    let first = SETTINGS.iter().filter(|setting| setting.feature.is_none()).count();
-    assert_eq!(first, 18, "a new setting needs a feature");
+fn only_the_settings_of_the_oldest_supported_version_need_no_feature() {
+    // Nodes of 0.6.0 reject other settings. If they rejected a change that newer nodes apply, the cluster states would differ.
+    let oldest = SETTINGS.iter().filter(|setting| setting.feature.is_none()).count();
+    assert_eq!(oldest, 43, "a new setting needs a feature");
 }
 
 /// A valid value that differs from the default of a new cluster.
@@ -97,7 +96,6 @@ fn recorded_settings_keep_their_order_stored_form_defaults_and_bounds() {
             field.clone(),
             of_old_log[&field].to_string(),
             of_new_cluster[&field].to_string(),
-            setting.feature.map_or_else(|| "-".to_owned(), |feature| format!("{feature:?}")),
             setting.takes.as_str().to_owned(),
             setting.unit().to_owned(),
             setting.bounds(),
@@ -109,23 +107,6 @@ fn recorded_settings_keep_their_order_stored_form_defaults_and_bounds() {
     let is_recorded = |setting: &&Setting| recorded.iter().any(|line| line.split(' ').next() == Some(setting.name));
     let actual: Vec<String> = SETTINGS.iter().filter(is_recorded).map(describe).collect();
     assert_eq!(actual.join("\n"), recorded.join("\n"));
-}
-
-#[test]
-fn a_new_cluster_has_only_the_defaults_that_its_version_allows() {
-    let limited = |mut settings: Settings, version| {
-        settings.limit_defaults_to(version);
-        settings
-    };
-    assert_eq!(limited(Settings::of_new_cluster(), ClusterVersion::FIRST), Settings::default());
-    assert_eq!(limited(Settings::of_new_cluster(), ClusterVersion::NEWEST), Settings::of_new_cluster());
-
-    let of_version_8 = Settings { forward_to_primary: true, adaptive_timeout: true, ..Settings::default() };
-    assert_eq!(limited(Settings::of_new_cluster(), ClusterVersion::new(8)), of_version_8);
-
-    // The creation of the cluster refuses such a value, instead of ignoring it.
-    let given = Settings { automatic_failover: false, ..Settings::default() };
-    assert_eq!(limited(given.clone(), ClusterVersion::FIRST), given);
 }
 
 #[test]

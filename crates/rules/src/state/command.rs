@@ -41,7 +41,7 @@
 //!
 //! Members may run different binaries. An older binary cannot decode a new command and rejects a new setting, so both
 //! are proposed only when the cluster version allows it ([`Command::check_version`]). For the same reason, a change of
-//! how [`apply()`] treats an existing command must depend on [`crate::state::ClusterState::version`].
+//! how [`apply()`] treats an existing command must depend on [`crate::state::ClusterState::version`], for ever (`state/replay.rs`).
 
 mod apply;
 mod members;

@@ -23,7 +23,7 @@ mod parser;
 use std::fmt;
 use std::str::FromStr;
 
-use understudy_types::{Feature, NodeId};
+use understudy_types::NodeId;
 
 use self::parser::Parser;
 use crate::state::{ClusterState, Member};
@@ -118,11 +118,6 @@ impl StandbyNames {
         let is_named = move |member: &Member| self.priority_of(member, state.site_of(primary)).is_some();
         let others = state.members.iter().filter(move |(node, _)| **node != primary);
         others.filter(move |(_, member)| is_named(member)).map(|(node, _)| *node)
-    }
-
-    /// Whether this has an entry that programs before [`Feature::Sites`] cannot read.
-    pub fn feature(&self) -> Option<Feature> {
-        self.names.contains(&StandbyName::OtherSite).then_some(Feature::Sites)
     }
 
     /// The priority of `member` as a standby of a primary on `site`, 1 for the highest; `None` if it is not named, is tagged

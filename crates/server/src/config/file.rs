@@ -11,10 +11,10 @@ use std::path::Path;
 
 use toml_edit::{Document, Item, Table, TableLike, Value};
 use understudy_rules::settings::{SETTINGS, Setting, SettingError, nearest};
+use understudy_types::decode::{self, NotText};
 use understudy_types::keyword::spells;
 use understudy_types::text::shown;
 
-use super::encoding::decode;
 use super::origin::Origin;
 use super::table::{SERVER_SETTINGS, ServerKind};
 use super::{ConfigError, parse_member, setting_names};
@@ -53,7 +53,10 @@ fn read_text(path: &Path) -> Result<String, ConfigError> {
 
 /// The error is the number of a line, and what is wrong with that line.
 pub fn decode_text(bytes: &[u8]) -> Result<String, (usize, String)> {
-    decode(bytes).map_err(|line| (line, "this line is neither UTF-8 nor UTF-16; save the file as UTF-8".to_owned()))
+    let not_text =
+        |NotText { line }| (line, "this line is neither UTF-8 nor UTF-16; save the file as UTF-8".to_owned());
+    // TOML allows no CR alone.
+    Ok(decode::decode_text(bytes).map_err(not_text)?.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// Fails like [`decode_text`], and does not quote the line, which may have a secret.

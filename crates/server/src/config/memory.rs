@@ -2,20 +2,15 @@
 
 use std::path::Path;
 
+use procfs::{Current, Meminfo};
 use understudy_rules::resources::memory::default_memory;
 
 /// Assumed where `/proc/meminfo` does not exist.
 const MACHINE_BYTES_ASSUMED: u64 = 4 << 30;
 
 pub(super) fn default_bytes() -> u64 {
-    let root = Path::new("/");
-    default_memory(machine_bytes(root).unwrap_or(MACHINE_BYTES_ASSUMED), cgroup_bytes(root))
-}
-
-fn machine_bytes(root: &Path) -> Option<u64> {
-    let text = std::fs::read_to_string(root.join("proc/meminfo")).ok()?;
-    let kib = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?.split_whitespace().next()?;
-    kib.parse::<u64>().ok()?.checked_mul(1 << 10)
+    let machine_bytes = Meminfo::current().map_or(MACHINE_BYTES_ASSUMED, |memory| memory.mem_total);
+    default_memory(machine_bytes, cgroup_bytes(Path::new("/")))
 }
 
 /// The lowest limit of the process's cgroup and its ancestors, in either version of cgroups.
@@ -60,14 +55,13 @@ mod tests {
     #[test]
     fn the_lowest_limit_of_all_ancestors_counts() {
         let root = root(&[
-            ("proc/meminfo", "MemTotal:        2048 kB\nMemFree: 1 kB\n"),
             ("proc/self/cgroup", "0::/a.slice/b.service\n"),
             ("sys/fs/cgroup/a.slice/b.service/memory.max", "max\n"),
             ("sys/fs/cgroup/a.slice/b.service/memory.high", "900\n"),
             ("sys/fs/cgroup/a.slice/memory.max", "700\n"),
             ("sys/fs/cgroup/other.slice/memory.max", "1\n"),
         ]);
-        assert_eq!((machine_bytes(root.path()), cgroup_bytes(root.path())), (Some(2 << 20), Some(700)));
+        assert_eq!(cgroup_bytes(root.path()), Some(700));
     }
 
     #[test]
@@ -82,8 +76,8 @@ mod tests {
 
     #[test]
     fn missing_or_malformed_files_give_no_limit() {
-        for root in [root(&[]), root(&[("proc/self/cgroup", "x\n0::/\n"), ("proc/meminfo", "MemTotal: much")])] {
-            assert_eq!((machine_bytes(root.path()), cgroup_bytes(root.path())), (None, None));
+        for root in [root(&[]), root(&[("proc/self/cgroup", "x\n0::/\n")])] {
+            assert_eq!(cgroup_bytes(root.path()), None);
         }
     }
 }

@@ -114,7 +114,6 @@ impl Provider {
             }
 
             "last release" => self.pass("UNDERSTUDY_LAST_RELEASE", releases::last_server(self.profile)?),
-            "older releases" => self.pass("UNDERSTUDY_OLDER_RELEASES", releases::older_servers(self.profile)?),
 
             "Docker" => {
                 program("docker-compose", "version")?;

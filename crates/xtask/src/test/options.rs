@@ -38,7 +38,7 @@ pub struct Options {
 pub enum Part {
     /// Further seeds of the simulation, also new ones.
     Seeds,
-    /// Upgrades from the servers of all releases.
+    /// The upgrade from the server of the last release.
     Releases,
     /// The scenes of the simulation with real processes, and distant or thin links.
     Partitions,

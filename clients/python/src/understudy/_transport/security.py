@@ -44,7 +44,7 @@ class Security:
         user = _variable("USER")
         password = _variable("PASSWORD") if user else None
         if user and password is None and (file := _variable("PASSWORD_FILE")):
-            password = Path(file).expanduser().read_text("utf-8").rstrip("\r\n")
+            password = _read_password(Path(file).expanduser())
 
         token = None if password else _variable("TOKEN")
         allows_cleartext = _variable("ALLOW_CLEARTEXT_PASSWORD") or ""
@@ -101,6 +101,18 @@ def parse_endpoints(endpoints: str | Iterable[str] | None) -> tuple[list[str], b
         addresses.append(found[2])
         is_https |= (found[1] or "").lower() == "https"
     return addresses, is_https
+
+
+def _read_password(path: Path) -> str:
+    """Reads UTF-8, with or without a byte order mark. Blanks belong to the password, and line ends do not."""
+    try:
+        password = path.read_text("utf-8-sig").rstrip("\r\n")
+    except UnicodeDecodeError:
+        password = None
+    # UTF-16 without a mark is valid UTF-8, with zeros.
+    if password is None or "\0" in password:
+        raise InvalidArgument(f"the password file {path} is not UTF-8; save it as UTF-8")
+    return password
 
 
 def _variable(name: str) -> str | None:

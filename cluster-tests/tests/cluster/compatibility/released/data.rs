@@ -36,6 +36,7 @@ macro_rules! for_releases {
 
 mod features;
 mod replay;
+mod rise;
 mod sites;
 
 use anyhow::{Context, Result, ensure};

@@ -64,6 +64,12 @@ impl Fixture {
     }
 
     pub fn start_with(&self, names: &[&str], flags: &[&str]) -> Result<Cluster> {
+        let mut cluster = self.prepare(names, flags)?;
+        cluster.start_all()?;
+        Ok(cluster)
+    }
+
+    pub fn prepare(&self, names: &[&str], flags: &[&str]) -> Result<Cluster> {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
         let arguments = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let dir = Some(self.dir.path().into());
@@ -78,8 +84,6 @@ impl Fixture {
                 cluster.launch_mut(&name).set_flag("--listen", SOURCE);
             }
         }
-
-        cluster.start_all()?;
         Ok(cluster)
     }
 }

@@ -1,6 +1,5 @@
-//! What cluster version 8 adds: it is refused during an update, and afterwards works with the data from before.
+//! Transactions, leases, slots and watches work after an update with the data from before.
 
-use std::fmt::{Debug, Display};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -8,14 +7,10 @@ use cluster_tests::cluster::{Cluster, WAIT_MAX};
 use cluster_tests::node_client::{put_request, random_request_id};
 use cluster_tests::wait::{eventually, until};
 use understudy_api::v1;
-use understudy_client::{
-    Client, Commit, Compare, GlobalId, Keys, Options, Position, ReadOptions, Relation, Step, Txn, Watch,
-};
-use understudy_types::{ClusterVersion, Feature};
+use understudy_client::{Client, Commit, Compare, GlobalId, Keys, Position, ReadOptions, Relation, Step, Txn, Watch};
 
 /// The load writes 0, 1, 2 and so on to this key.
 pub const SEQUENCE: &str = "updating";
-const SHORT_DEADLINE: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(1);
 
 /// Writes the keys for [`use_all`], and returns the position of that commit.
@@ -24,43 +19,8 @@ pub async fn write_old_keys(client: &Client) -> Result<Position> {
     Ok(client.commit(keys.into_iter().fold(Commit::new(), |commit, key| commit.put(key, "41"))).await?.position)
 }
 
-/// Does nothing if the earlier release has these features already.
-pub async fn check_refused(cluster: &Cluster) -> Result<()> {
-    let primary = cluster.client(&cluster.wait_settled().await?, WAIT_MAX);
-    if ClusterVersion::new(primary.status().await?.cluster_version).check(Feature::Transactions).is_ok() {
-        return Ok(());
-    }
-    // The client waits for the version to rise, so the refusal of a new primary comes only at the deadline.
-    let client =
-        Client::connect(cluster.endpoints(), Options { deadline: SHORT_DEADLINE, ..Options::default() }).await?;
-    let id: GlobalId = "early".parse()?;
-    tokio::try_join!(
-        expect_advice(async || client.increment("old/counter", 1).await),
-        expect_advice(async || client.put_with_ttl("old/ttl", "early", TTL).await),
-        expect_advice(async || client.grant_lease(TTL).await),
-        expect_advice(async || client.create_slot(slot()).await),
-        expect_advice(async || client.prepare(&id, Txn::new().then(Step::delete("old/prepared"))).await),
-    )?;
-    let forwarding = primary.set_settings(&[("forward_to_primary", "on")]).await;
-    ensure!(forwarding.as_ref().is_err_and(|status| status.message().contains("forward")), "{forwarding:?}");
-    Ok(())
-}
-
 fn slot() -> v1::CreateSlotRequest {
     v1::CreateSlotRequest { name: "updated".to_owned(), keys: vec![Keys::key("old/ttl").into()], ..Default::default() }
-}
-
-/// Repeats a call until its error says what to do. A busy node may not answer within the short deadline.
-async fn expect_advice<T: Debug, E: Display>(call: impl AsyncFn() -> Result<T, E>) -> Result<()> {
-    let attempt = async || {
-        let message = match call().await {
-            Ok(answer) => anyhow::bail!("not refused: {answer:?}"),
-            Err(error) => error.to_string(),
-        };
-        println!("{message}");
-        Ok(["update the servers", "on every member"].iter().any(|advice| message.contains(advice)).then_some(()))
-    };
-    until("a refusal with advice", attempt).await
 }
 
 /// `old` is the result of [`write_old_keys`].

@@ -13,7 +13,7 @@ use understudy_engine::{Catalog, Connection, LostWrites, OwnWrites, Subscription
 use understudy_rules::access::{Caller, Need};
 use understudy_store::KeySet;
 use understudy_subscriber::{cause, source};
-use understudy_types::{Feature, SystemId, WatchExt};
+use understudy_types::{SystemId, WatchExt};
 
 use super::{Change, create_slot};
 use crate::subscriptions::Subscriptions;
@@ -57,11 +57,6 @@ impl Subscriptions {
         self.in_turn(RESYNC, deadline, resyncing).await
     }
 
-    fn check_allowed(&self, feature: Feature) -> Result<(), RpcError> {
-        let version = self.node.view.with(|view| view.cluster.version);
-        version.check(feature).map_err(|error| RpcError::not_ready(RESYNC, &error.to_string()))
-    }
-
     async fn begin_resync(
         &self,
         change: &Change,
@@ -70,13 +65,7 @@ impl Subscriptions {
         source_wins: bool,
     ) -> Result<v1::ResyncSubscriptionResponse, RpcError> {
         self.settle(change, None).await?;
-        // An older member would pass on the removals of a resync as deletions.
-        self.check_allowed(Feature::Resync)?;
-        let own_writes = match self.check_allowed(Feature::SourceWins) {
-            allowed if source_wins => allowed.map(|()| OwnWrites::Discard)?,
-            Ok(()) => OwnWrites::KeepAndReport,
-            Err(_) => OwnWrites::Keep,
-        };
+        let own_writes = if source_wins { OwnWrites::Discard } else { OwnWrites::KeepAndReport };
 
         let present = self.named(RESYNC, &change.name)?;
         let catalog = self.primary(RESYNC)?.catalog().get();

@@ -10,6 +10,7 @@ use age::secrecy::ExposeSecret;
 use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient, x25519};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use understudy_types::decode::decode_text;
 
 use super::keys::KeyError;
 
@@ -54,8 +55,8 @@ impl KeyFile {
         let unusable = |reason: String| KeyError::File { path: path.to_owned(), reason };
         let bytes = content(path).map_err(|error| unusable(error.to_string()))?;
 
-        let text = String::from_utf8_lossy(&bytes);
-        let lines: Vec<&str> = text.trim_start_matches('\u{feff}').lines().map(str::trim).collect();
+        let text = decode_text(&bytes).map_err(|error| unusable(error.to_string()))?;
+        let lines: Vec<&str> = text.lines().map(str::trim).collect();
         let parse = || {
             let file = IdentityFile::from_buffer(lines.join("\n").as_bytes()).ok()?;
             let recipients = file.to_recipients().ok().filter(|recipients| !recipients.is_empty())?;

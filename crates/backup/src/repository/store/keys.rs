@@ -18,7 +18,7 @@ use age::x25519;
 use bytes::Bytes;
 use tokio::sync::OnceCell;
 use understudy_rules::state::ClusterState;
-use understudy_types::{SystemId, run_blocking};
+use understudy_types::{FileError, SystemId, run_blocking};
 
 use super::cipher::Cipher;
 use super::explain::is_denied;
@@ -405,7 +405,7 @@ pub fn decrypt_file(path: &Path, stored: Bytes, key_file: Option<&Path>) -> Resu
     let Some(key_file) = key_file else { return Cipher::default().decrypt(stored, &object) };
     let key_file = KeyFile::read(key_file)?;
 
-    let absolute = std::path::absolute(path).map_err(RepositoryError::io("find", path))?;
+    let absolute = std::path::absolute(path).map_err(FileError::of("find", path))?;
     for dir in absolute.ancestors() {
         let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
         let files = wrapped_keys(entries.filter_map(|entry| entry.file_name().into_string().ok()).collect());

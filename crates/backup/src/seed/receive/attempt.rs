@@ -20,7 +20,7 @@ use understudy_net::dial::describe;
 use understudy_net::liveness::timeout_while_silent;
 use understudy_net::{Dialer, MemberChannel, Tuning};
 use understudy_types::data_dir::SEED;
-use understudy_types::{ClusterVersion, Lsn, Position, SystemId, TimelineHistory, TimelineId, WatchExt};
+use understudy_types::{ClusterVersion, FileError, Lsn, Position, SystemId, TimelineHistory, TimelineId, WatchExt};
 use understudy_wal::segment::FORMAT_VERSION;
 
 use super::{SeedConfig, SeedingStatus, rate, segment_path};
@@ -44,8 +44,6 @@ pub(in crate::seed) struct Attempt {
     pub config: SeedConfig,
     pub cancel: CancellationToken,
     pub status: watch::Sender<SeedingStatus>,
-    /// False for a source from before cluster version 8, and until the list of files has begun.
-    pub offers_older_wal: bool,
     outbound: mpsc::Sender<internal::FromSeeded>,
     inbound: Streaming<internal::FromSeeder>,
     /// Rises also while a chunk is unfinished.
@@ -102,9 +100,7 @@ impl Attempt {
         };
         let address = config.source_address.clone();
         match opened {
-            Ok(Ok((outbound, inbound))) => {
-                Ok(Self { config, cancel, status, offers_older_wal: false, outbound, inbound, received_bytes })
-            }
+            Ok(Ok((outbound, inbound))) => Ok(Self { config, cancel, status, outbound, inbound, received_bytes }),
             Ok(Err(reason)) => Err(SeedError::Refused { address, reason }),
             Err(_) => Err(SeedError::Silent { address, silent_ms: config.timeout_ms }),
         }
@@ -171,7 +167,6 @@ impl Attempt {
         let from_seeder::Message::Begun(begun) = self.next().await? else {
             return Err(self.malformed("another message before SeedBegun"));
         };
-        self.offers_older_wal = begun.older_wal;
         let (at, history) = self.check_begun(&begun)?;
         self.status.send_modify(|status| status.at = Some(at));
         let algorithm = if begun.blake3 { Algorithm::Blake3 } else { Algorithm::Sha256 };
@@ -348,7 +343,7 @@ impl Attempt {
 
 /// Blocks on IO.
 pub(in crate::seed) fn free_bytes(path: &Path) -> Result<u64, SeedError> {
-    let stat = rustix::fs::statvfs(path).map_err(|error| SeedError::io("get the free space of", path)(error.into()))?;
+    let stat = rustix::fs::statvfs(path).map_err(|error| FileError::of("get the free space of", path)(error.into()))?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 

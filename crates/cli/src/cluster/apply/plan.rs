@@ -30,8 +30,8 @@ pub struct CurrentState {
     pub access: Access,
     /// The users whose password is that of the file.
     pub right_passwords: BTreeSet<Name>,
-    /// See [`Record`]. `None` if the cluster version allows no record.
-    pub managed: Option<BTreeMap<String, String>>,
+    /// See [`Record`].
+    pub managed: BTreeMap<String, String>,
     /// What the caller can prove besides a password. `None` if only the server can tell.
     pub caller: Option<Credentials>,
 }

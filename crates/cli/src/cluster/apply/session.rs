@@ -15,7 +15,7 @@ use understudy_rules::access::{
 };
 use understudy_rules::settings::{Setting, Settings};
 use understudy_rules::state::majority;
-use understudy_types::{ClusterVersion, Feature, address};
+use understudy_types::{ClusterVersion, address};
 
 use super::NotYet;
 use super::file::{File, role_with};
@@ -101,14 +101,12 @@ impl<'a> Session<'a> {
             }
         }
 
-        let version = ClusterVersion::new(status.cluster_version);
-        let remembers = version.check(Feature::Managed).is_ok();
         Ok(CurrentState {
-            version,
+            version: ClusterVersion::new(status.cluster_version),
             settings,
             right_passwords: self.right_passwords(address, &access, file).await?,
             access,
-            managed: remembers.then(|| shown.managed.into_iter().collect()),
+            managed: shown.managed.into_iter().collect(),
             caller: self.caller().await?,
         })
     }

@@ -19,9 +19,6 @@ pub fn only_file(mut file: File) -> io::Result<impl Read + 'static> {
     let mut entries = archive.entries(&mut buffer);
     while let Some(entry) = entries.next_entry().map_err(damaged)? {
         let name = String::from_utf8_lossy(entry.file_path().as_ref()).into_owned();
-        if name.starts_with("xl/workbook") || name == "META-INF/manifest.xml" {
-            return Err(refused("a spreadsheet (xlsx, ods); for `load`, save the sheet as CSV"));
-        }
         // macOS adds files of its own.
         let is_content = !entry.is_dir() && !name.starts_with("__MACOSX/") && !name.ends_with(".DS_Store");
         if is_content && names.len() < NAMES_SHOWN_MAX {

@@ -4,8 +4,7 @@ use std::fs::{File, TryLockError};
 use std::io::{self, Read};
 use std::path::Path;
 
-use crate::data::file::kind::{self, Next};
-use crate::data::file::{peek, spool, unpack};
+use crate::data::file::{ETCD_HEAD_BYTES, is_etcd_snapshot, peek, spool, unpack};
 
 /// Returns a regular file: a temporary one if the input is compressed, or is a pipe.
 pub fn open(path: &Path) -> io::Result<File> {
@@ -27,27 +26,19 @@ pub fn open(path: &Path) -> io::Result<File> {
 
 fn unpacked(raw: Box<dyn Read>, regular: Option<File>) -> io::Result<File> {
     let unpacked = unpack(raw)?;
-    let (head, content) = peek(unpacked.content, kind::HEAD_BYTES)?;
-    if !kind::is_etcd_snapshot(&head) {
-        return Err(io::Error::other(cause(&head)));
+    let (head, content) = peek(unpacked.content, ETCD_HEAD_BYTES)?;
+    if head.is_empty() {
+        return Err(io::Error::other("it is empty; check the command that has written it"));
+    }
+    if !is_etcd_snapshot(&head) {
+        return Err(io::Error::other(
+            "it is not a snapshot of etcd, plain or compressed by gzip, zstd or zip; `load` reads JSON, CSV and dumps",
+        ));
     }
 
     match regular {
         Some(file) if !unpacked.was_compressed => Ok(file),
         Some(_) | None => spool(content),
-    }
-}
-
-fn cause(head: &[u8]) -> String {
-    let is_text = head.iter().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace());
-    match kind::of(head) {
-        Some((kind, Next::Unwrap(advice))) => format!("it is {kind}; {advice}"),
-        Some((kind, Next::Export(advice))) => format!("it is {kind}, not a snapshot of etcd; for `load`, {advice}"),
-        None if head.is_empty() => "it is empty; check the command that has written it".to_owned(),
-        None if is_text => "it is text, not a snapshot of etcd; `load` reads JSON, CSV and dumps".to_owned(),
-        None => {
-            "it does not begin like a snapshot of etcd: it is another kind of file, encrypted, or damaged".to_owned()
-        }
     }
 }
 

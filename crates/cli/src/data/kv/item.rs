@@ -27,7 +27,7 @@ pub fn info_json(info: KeyInfo) -> Value {
     })
 }
 
-/// The lines of `get --info`. Older servers send no `info`.
+/// The lines of `get --info`.
 pub(super) fn info_text(key: &[u8], found: &Versioned, info: Option<KeyInfo>) -> String {
     let mut lines = vec![
         ("key", escape(key, usize::MAX)),

@@ -72,7 +72,9 @@ impl Encoding {
         let (decoded, expected) = match self {
             Self::Text => return Ok(text.to_vec()),
             Self::Bytea => (bytea(text), r"bytea, such as \x00ff or \000\377"),
-            Self::Hex => (hex(text.strip_prefix(br"\x").unwrap_or(text)), "two hexadecimal digits for each byte"),
+            Self::Hex => {
+                (hex::decode(text.strip_prefix(br"\x").unwrap_or(text)).ok(), "two hexadecimal digits for each byte")
+            }
             Self::Base64 => (base64(text), "base64"),
         };
         decoded.ok_or_else(|| format!("the {name} is not {expected}; check --{name}-encoding and --format"))
@@ -92,13 +94,9 @@ pub fn byte_of(digits: &[u8], radix: u32) -> Option<u8> {
     number.try_into().ok()
 }
 
-fn hex(text: &[u8]) -> Option<Vec<u8>> {
-    text.chunks(2).map(|pair| byte_of(pair, 16).filter(|_| pair.len() == 2)).collect()
-}
-
 fn bytea(mut text: &[u8]) -> Option<Vec<u8>> {
     if let Some(digits) = text.strip_prefix(br"\x") {
-        return hex(digits);
+        return hex::decode(digits).ok();
     }
 
     let mut bytes = Vec::new();

@@ -14,7 +14,7 @@ mod scanner;
 use serde::de::DeserializeOwned;
 use understudy_types::text::shown;
 
-use crate::data::dump::format::{FORMAT, Header, Record, Trailer};
+use crate::data::dump::format::{FORMAT, Header, Trailer};
 use crate::data::load::LoadError;
 use crate::data::load::args::Format;
 use crate::data::load::encoding::Base64Parts;
@@ -132,7 +132,11 @@ impl Json {
                 self.object(input)?
             } else {
                 match skip_space(input)? {
-                    Some(b'[') => self.begin_array(input)?.map(|pair| (pair, None)),
+                    Some(b'[') => {
+                        input.consume(1);
+                        self.array = Some(List::default());
+                        continue;
+                    }
                     Some(_) => self.object(input)?,
                     None if self.is_in_dump() => return Err(self.refuse(input, INCOMPLETE_DUMP)),
                     None => return Ok(None),
@@ -142,22 +146,6 @@ impl Json {
                 return Ok(Some(ParsedRecord { key, value: value.into(), ttl, line: self.place.line }));
             }
         }
-    }
-
-    /// Returns a record if the array itself is one: the released version reads the four fields of a [`Record`] from an
-    /// array, too.
-    fn begin_array(&mut self, input: &mut Input) -> Result<Option<Pair>, LoadError> {
-        self.place = TextPosition::of(input);
-        input.consume(1);
-        if !matches!(skip_space(input)?, Some(b'"' | b'n')) {
-            self.array = Some(List::default());
-            return Ok(None);
-        }
-        let text = Scanner::new(input).rest_of_array()?;
-        add_to_dump(&mut self.dump, 1, &text);
-        let pair = parse::<Record<String>>(&text).and_then(Record::decode);
-        pair.map(Some)
-            .map_err(|_| self.refuse(input, "the elements of the array are not objects with `key` and `value`"))
     }
 
     /// Reads an object, and returns it if it is a record.

@@ -1,7 +1,6 @@
 //! Finds out the format of an input from its first lines, and parses it.
 
 use super::args::Format;
-use crate::data::file::kind;
 use crate::data::load::csv::{self, Csv, Style};
 use crate::data::load::encoding::{Base64Parts, Encodings};
 use crate::data::load::input::{Input, RECORD_BYTES_MAX, is_line_end};
@@ -117,7 +116,7 @@ fn detect(format: Format, input: &mut Input) -> Result<Syntax, LoadError> {
     }
     let line = input.line();
     let head = input.ahead(HEAD_BYTES_MAX)?;
-    let cause = foreign::cause(&head[..head.len().min(HEAD_BYTES_MAX)], line, format);
+    let cause = foreign::cause(&head[..head.len().min(HEAD_BYTES_MAX)], line);
     Err(input.unknown_format(cause))
 }
 
@@ -150,8 +149,7 @@ fn psql_table(input: &mut Input, style: Style) -> Result<Option<Syntax>, LoadErr
         return Ok(Some(Syntax::Empty));
     }
     let line = first_line(input)?;
-    let is_binary = line.contains(&0) || (kind::of(line).is_some() && str::from_utf8(line).is_err());
-    if is_binary || line == b"PGCOPY" || line == b"--" {
+    if line.contains(&0) || line == b"PGCOPY" || line == b"--" {
         return Ok(None);
     }
 
@@ -176,8 +174,7 @@ fn table(input: &mut Input, format: Format) -> Result<Option<Syntax>, LoadError>
     let mut separators = csv::SEPARATORS.to_vec();
     while input.peek()?.is_some() {
         let line = first_line(input)?;
-        // An archive, or a statement of SQL, may contain what looks like a header.
-        if !line.starts_with(b"#") && foreign::is_recognized(line) {
+        if !line.starts_with(b"#") && foreign::is_no_title(line) {
             return Ok(None);
         }
         let is_empty = line.iter().all(|byte| byte.is_ascii_whitespace() || *byte == b'"' || separators.contains(byte));

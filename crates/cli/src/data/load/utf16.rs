@@ -1,62 +1,52 @@
-//! Converts UTF-16 to UTF-8. It is recognized by the first bytes.
+//! Converts a stream of UTF-16 to UTF-8. Other input passes unchanged, so that the parsers can name the place of a bad byte.
 
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
 
-use encoding_rs::{UTF_16BE, UTF_16LE};
-use encoding_rs_io::DecodeReaderBytesBuilder;
+use encoding_rs::{Decoder, DecoderResult, UTF_8};
+use understudy_types::decode::encoding_of;
 
 use crate::data::file::peek;
 
 pub fn to_utf8(bytes: Box<dyn Read>) -> io::Result<Box<dyn Read>> {
     let (start, inner) = peek(bytes, 4)?;
-    let is_big_endian = match start[..] {
-        // This is the byte order mark of UTF-32, which is refused later.
-        [0xff, 0xfe, 0, 0] => return Ok(inner),
-        // Every format begins with ASCII, so UTF-16 is also recognized without a byte order mark.
-        [0xff, 0xfe, ..] | [b'\t'..=b'~', 0, b'\t'..=b'~', 0] => false,
-        [0xfe, 0xff, ..] | [0, b'\t'..=b'~', 0, b'\t'..=b'~'] => true,
-        _ => return Ok(inner),
-    };
-    let valid = ValidUtf16 { inner, is_big_endian, first_byte: None, in_pair: false, is_damaged: false };
-    let encoding = if is_big_endian { UTF_16BE } else { UTF_16LE };
-    Ok(Box::new(DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(valid)))
-}
-
-/// Fails at the first incomplete character, which the decoder would silently replace by U+FFFD.
-struct ValidUtf16 {
-    inner: Box<dyn Read>,
-    is_big_endian: bool,
-    /// The first half of a code unit whose second half is not read yet.
-    first_byte: Option<u8>,
-    /// The last code unit was a high surrogate.
-    in_pair: bool,
-    is_damaged: bool,
-}
-
-impl ValidUtf16 {
-    fn accepts(&mut self, byte: u8) -> bool {
-        let Some(first) = self.first_byte.take() else {
-            self.first_byte = Some(byte);
-            return true;
-        };
-        let upper = if self.is_big_endian { first } else { byte };
-        let was_in_pair = std::mem::replace(&mut self.in_pair, matches!(upper, 0xd8..=0xdb));
-        was_in_pair == matches!(upper, 0xdc..=0xdf)
+    let encoding = encoding_of(&start);
+    if encoding == UTF_8 {
+        return Ok(inner);
     }
+
+    let decoder = encoding.new_decoder_with_bom_removal();
+    Ok(Box::new(Utf16 { inner: BufReader::new(inner), decoder, text: Cursor::default(), end: None }))
 }
 
-impl Read for ValidUtf16 {
+struct Utf16 {
+    inner: BufReader<Box<dyn Read>>,
+    decoder: Decoder,
+    /// Decoded, and not read yet. The text before damage is passed on first, so that the error gets the right line.
+    text: Cursor<String>,
+    /// Why nothing follows `text`.
+    end: Option<DecoderResult>,
+}
+
+impl Read for Utf16 {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut valid = 0;
-        if !self.is_damaged && !buffer.is_empty() {
-            let count = self.inner.read(buffer)?;
-            valid = buffer[..count].iter().take_while(|byte| self.accepts(**byte)).count();
-            self.is_damaged = valid < count || (count == 0 && (self.in_pair || self.first_byte.is_some()));
+        while self.text.fill_buf()?.is_empty() {
+            match self.end {
+                Some(DecoderResult::InputEmpty) => return Ok(0),
+                Some(_) => {
+                    return Err(io::Error::new(ErrorKind::InvalidData, "the UTF-16 text has an incomplete character"));
+                }
+                None => {}
+            }
+
+            let bytes = self.inner.fill_buf()?;
+            let is_last = bytes.is_empty();
+            let capacity = self.decoder.max_utf8_buffer_length_without_replacement(bytes.len());
+            let mut text = String::with_capacity(capacity.expect("the buffer is small"));
+            let (result, read) = self.decoder.decode_to_string_without_replacement(bytes, &mut text, is_last);
+            self.inner.consume(read);
+            self.text = Cursor::new(text);
+            self.end = (is_last || result != DecoderResult::InputEmpty).then_some(result);
         }
-        // The text before the damage is passed on first, so that the error gets the right line.
-        if self.is_damaged && valid == 0 {
-            return Err(io::Error::new(ErrorKind::InvalidData, "the UTF-16 text has an incomplete character"));
-        }
-        Ok(valid)
+        self.text.read(buffer)
     }
 }

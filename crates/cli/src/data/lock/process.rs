@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream, SelectAll};
+use procfs::process::{Stat, all_processes};
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, getppid, kill_process, set_child_subreaper, set_parent_process_death_signal,
     waitpid,
@@ -28,16 +29,19 @@ const REAP_INTERVAL: Duration = Duration::from_secs(5);
 /// How long SIGKILL is repeated, for processes that were just being started.
 const KILL_TIME_MAX: Duration = Duration::from_secs(2);
 
+/// The state of a process that has ended, and that its parent has not collected yet.
+const ZOMBIE: char = 'Z';
+
 /// The signals that this process receives.
 pub struct Signals(SelectAll<BoxStream<'static, Signal>>);
 
 impl Signals {
     /// A signal that is ignored, for example by `nohup`, gets no handler, so that the command ignores it, too.
     pub fn catch() -> io::Result<Self> {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        let status = procfs::process::Process::myself().and_then(|process| process.status());
+        let ignored = status.map_or(0, |status| status.sigign);
         let mut streams = SelectAll::new();
-        for kind in PASSED_ON.into_iter().filter(|kind| mask.unwrap_or(0) & (1 << (kind.as_raw() - 1)) == 0) {
+        for kind in PASSED_ON.into_iter().filter(|kind| ignored & (1 << (kind.as_raw() - 1)) == 0) {
             let mut received = signal(SignalKind::from_raw(kind.as_raw()))?;
             streams.push(stream::poll_fn(move |context| received.poll_recv(context)).map(move |()| kind).boxed());
         }
@@ -81,8 +85,7 @@ impl Process {
 
         let parent = getpid();
         set_child_subreaper(Some(parent))?;
-        let inherited =
-            processes().filter(|(_, stat)| stat.parent == parent.as_raw_pid()).map(|(pid, _)| pid).collect();
+        let inherited = processes().filter(|(_, stat)| stat.ppid == parent.as_raw_pid()).map(|(pid, _)| pid).collect();
         let die_with_parent = move || {
             set_parent_process_death_signal(Some(Signal::KILL))?;
             if getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
@@ -101,7 +104,7 @@ impl Process {
             if let Ok(status) = timeout(REAP_INTERVAL, self.child.wait()).await {
                 break status?;
             }
-            let has_ended = |(pid, stat): &(Pid, Stat)| self.is_child(*pid, stat) && stat.has_ended;
+            let has_ended = |(pid, stat): &(Pid, Stat)| self.is_child(*pid, stat) && stat.state == ZOMBIE;
             for (pid, _) in processes().filter(has_ended).filter(|(pid, _)| Some(*pid) != self.pid()) {
                 waitpid(Some(pid), WaitOptions::NOHANG)?;
             }
@@ -111,8 +114,7 @@ impl Process {
 
     pub fn pass_on(&self, signal: Signal) {
         // The terminal sends these to the whole foreground group, and many commands take a second one as "abort".
-        let is_from_terminal =
-            [Signal::INT, Signal::QUIT].contains(&signal) && Stat::of(getpid()).is_some_and(|stat| stat.is_foreground);
+        let is_from_terminal = [Signal::INT, Signal::QUIT].contains(&signal) && is_in_foreground();
         if !is_from_terminal {
             send(self.pid(), signal);
         }
@@ -135,7 +137,7 @@ impl Process {
     }
 
     fn is_child(&self, pid: Pid, stat: &Stat) -> bool {
-        stat.parent == getpid().as_raw_pid() && !self.inherited.contains(&pid)
+        stat.ppid == getpid().as_raw_pid() && !self.inherited.contains(&pid)
     }
 
     /// The command and its descendants, as far as they still run.
@@ -143,12 +145,12 @@ impl Process {
         let all: Vec<(Pid, Stat)> = processes().collect();
         let mut found = BTreeSet::new();
         while let Some((pid, _)) = all.iter().find(|(pid, stat)| {
-            (self.is_child(*pid, stat) || found.contains(&stat.parent)) && !found.contains(&pid.as_raw_pid())
+            (self.is_child(*pid, stat) || found.contains(&stat.ppid)) && !found.contains(&pid.as_raw_pid())
         }) {
             found.insert(pid.as_raw_pid());
         }
         all.into_iter()
-            .filter(|(pid, stat)| found.contains(&pid.as_raw_pid()) && !stat.has_ended)
+            .filter(|(pid, stat)| found.contains(&pid.as_raw_pid()) && stat.state != ZOMBIE)
             .map(|(pid, _)| pid)
             .collect()
     }
@@ -166,43 +168,17 @@ fn send(pids: impl IntoIterator<Item = Pid>, signal: Signal) {
 }
 
 fn processes() -> impl Iterator<Item = (Pid, Stat)> {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
-    pids.filter_map(|pid| Some((pid, Stat::of(pid)?)))
+    let stats = all_processes().into_iter().flatten().filter_map(|process| process.ok()?.stat().ok());
+    stats.filter_map(|stat| Some((Pid::from_raw(stat.pid)?, stat)))
 }
 
-/// A part of `/proc/PID/stat`.
-#[derive(Debug, PartialEq, Eq)]
-struct Stat {
-    has_ended: bool,
-    parent: i32,
-    is_foreground: bool,
-}
-
-impl Stat {
-    fn of(pid: Pid) -> Option<Self> {
-        Self::parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?))
-    }
-
-    /// The name of the process comes first, in parentheses, and may contain any character.
-    fn parse(text: &str) -> Option<Self> {
-        let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
-        let [state, parent, group, _session, _terminal, foreground, ..] = fields[..] else { return None };
-        Some(Self { has_ended: state == "Z", parent: parent.parse().ok()?, is_foreground: group == foreground })
-    }
+fn is_in_foreground() -> bool {
+    procfs::process::Process::myself().and_then(|process| process.stat()).is_ok_and(|stat| stat.pgrp == stat.tpgid)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_name_of_a_process_does_not_confuse_its_fields() {
-        let stat = Stat::parse("41 (a) Z 1 (b) S 7 40 40 34816 40 4194304");
-        assert_eq!(stat, Some(Stat { has_ended: false, parent: 7, is_foreground: true }));
-        let stat = Stat::parse("41 (sh) Z 7 40 40 0 -1 4194304");
-        assert_eq!(stat, Some(Stat { has_ended: true, parent: 7, is_foreground: false }));
-    }
 
     #[tokio::test]
     async fn the_exit_code_is_that_of_a_shell() {

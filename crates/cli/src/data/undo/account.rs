@@ -166,7 +166,7 @@ impl UndoSummary {
             let commits = counted(cut, "commit");
             print_note(format!("warning: the selected keys are only a part of {commits}; the other writes stay"));
         }
-        if self.remaining + cut > 0 && has_writes && !is_whole && !self.advice.is_server_old() {
+        if self.remaining + cut > 0 && has_writes && !is_whole {
             print_note("note: this can split a transaction; --whole-commits takes back all keys of a commit or none");
         }
 
@@ -188,16 +188,12 @@ impl UndoSummary {
         self.advice.command(&selection, options, first, first)
     }
 
-    pub fn finish(mut self, fails_if_incomplete: bool) -> Report {
+    pub fn finish(self, fails_if_incomplete: bool) -> Report {
         let outcomes = [UndoOutcome::Restored, UndoOutcome::Deleted, UndoOutcome::Expired, UndoOutcome::AlreadyDone];
         let [restored, deleted, expired, done] =
             outcomes.map(|outcome| self.counts.get(&outcome).copied().unwrap_or(0));
         let left = self.keys() - restored - deleted - expired - done;
         let has_writes = restored + deleted + expired > 0;
-        if self.advice.is_server_old() {
-            // It does not say which writes stay.
-            self.remaining = left;
-        }
 
         let begun = self.begun.map(Position::from);
         let apply_command = self.command().filter(|_| !self.applies);

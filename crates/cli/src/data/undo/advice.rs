@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
 use bytes::Bytes;
 use tokio::time::timeout;
 use understudy_api::v1;
@@ -12,8 +11,6 @@ use understudy_types::{Position, command_for};
 
 use crate::output::duration_text;
 
-/// From this cluster version on, no member ignores the options of an undo.
-const OPTIONS_VERSION: u32 = 10;
 /// How long a command that has finished waits for its advice.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
@@ -23,9 +20,7 @@ pub const SEPARATE_ATTEMPTS: &str =
 
 #[derive(Debug)]
 pub struct UndoAdvice {
-    cluster: String,
-    /// `None` for a server before 0.3.0.
-    reach: Option<v1::UndoReach>,
+    reach: v1::UndoReach,
     /// No commit of this command is older.
     began: Instant,
 }
@@ -33,16 +28,7 @@ pub struct UndoAdvice {
 impl UndoAdvice {
     pub async fn ask(client: &Client) -> Result<Self, ClientError> {
         let began = Instant::now();
-        let reach = match client.undo_reach().await {
-            // Servers before 0.2.0 lack the call. A refused login fails again below.
-            Err(ClientError::Invalid { .. }) => None,
-            reach => reach?,
-        };
-        let cluster = match &reach {
-            Some(reach) => reach.system_id.clone(),
-            None => client.system_id().await?.to_string(),
-        };
-        Ok(Self { cluster, reach, began })
+        Ok(Self { reach: client.undo_reach().await?.unwrap_or_default(), began })
     }
 
     /// Asks at once, because the cluster may be gone when a long command ends.
@@ -50,19 +36,6 @@ impl UndoAdvice {
         let client = client.clone();
         let task = tokio::spawn(async move { Self::ask(&client).await });
         async move { timeout(WAIT_MAX, task).await.ok()?.ok()?.ok() }
-    }
-
-    pub fn is_server_old(&self) -> bool {
-        self.reach.is_none()
-    }
-
-    /// Fails if some member would ignore `flags`.
-    pub fn require_options(&self, flags: &str) -> anyhow::Result<()> {
-        ensure!(
-            self.reach.as_ref().is_some_and(|reach| reach.cluster_version >= OPTIONS_VERSION),
-            "{flags} need cluster version {OPTIONS_VERSION}; update all members first"
-        );
-        Ok(())
     }
 
     /// The command that undoes the series that begins at `first`.
@@ -105,7 +78,7 @@ impl UndoAdvice {
         words.extend(include_not_streaming.then_some(" --include-not-streaming"));
         words.extend(whole_commits.then_some(" --whole-commits"));
         words.extend(skip_unknown.then_some(" --skip-unknown"));
-        command_for(&self.cluster, words + " --apply --fail-if-incomplete")
+        command_for(&self.reach.system_id, words + " --apply --fail-if-incomplete")
     }
 
     /// The lines that offer `command`.
@@ -114,10 +87,7 @@ impl UndoAdvice {
     }
 
     pub fn validity(&self) -> String {
-        let Some(reach) = &self.reach else {
-            return "that needs servers of 0.2.0 or later, and is sure to work only within history_retention"
-                .to_owned();
-        };
+        let reach = &self.reach;
         let retention = Duration::from_millis(reach.history_retention_ms);
         let time = duration_text(retention);
         if self.began.elapsed() >= retention {
@@ -140,7 +110,7 @@ fn key_flag(flag: &str, key: &[u8]) -> String {
     } else if key.iter().all(is_plain) && !key.starts_with(b"-") {
         format!(" {flag} {}", String::from_utf8_lossy(key))
     } else {
-        format!(" --hex-key {flag} {}", Vec::from_iter(key.iter().map(|byte| format!("{byte:02x}"))).concat())
+        format!(" --hex-key {flag} {}", hex::encode(key))
     }
 }
 
@@ -157,7 +127,8 @@ mod tests {
     fn a_printed_command_has_the_same_cluster_keys_and_options_and_needs_no_quotes() {
         let first = parse_position("0/010000A0@2").unwrap();
         let cluster = SystemId::new(7);
-        let advice = UndoAdvice { cluster: cluster.to_string(), reach: None, began: Instant::now() };
+        let reach = v1::UndoReach { system_id: cluster.to_string(), ..Default::default() };
+        let advice = UndoAdvice { reach, began: Instant::now() };
         for (index, prefix) in [&b""[..], b"shop/", b"-x", b"a b", b"$(x)'", b"\xff\n"].into_iter().enumerate() {
             let selection =
                 v1::CommitSelection { prefix: prefix.into(), single_key: index % 2 == 1, ..Default::default() };

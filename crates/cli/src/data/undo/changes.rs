@@ -8,7 +8,6 @@ use understudy_backup::restore::time_text;
 use understudy_client::Client;
 use understudy_types::Position;
 
-use super::advice::UndoAdvice;
 use super::args::ChangesArgs;
 use super::values::{value_json, value_text};
 use super::{progress_bar, show_progress};
@@ -33,9 +32,6 @@ const COLUMNS: [Column; 5] = [
 pub async fn run(client: &Client, printer: Printer, args: ChangesArgs) -> anyhow::Result<Report> {
     let selection = args.filter.selection(args.since)?;
     let values = args.values || selection.single_key;
-    if values {
-        UndoAdvice::ask(client).await?.require_options("--key and --values")?;
-    }
 
     let mut messages = client.list_changes_with(v1::ListChangesRequest { selection: Some(selection), values }).await?;
     let bar = progress_bar();

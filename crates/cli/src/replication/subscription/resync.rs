@@ -3,7 +3,7 @@
 use serde_json::json;
 use understudy_api::{convert, v1};
 use understudy_client::Client;
-use understudy_types::{ClusterVersion, Feature, command_for};
+use understudy_types::command_for;
 
 use super::args::{LostWrites, ResyncArgs};
 use super::create::follow_copy;
@@ -16,11 +16,6 @@ const KEY_CHARS_MAX: usize = 60;
 
 pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> anyhow::Result<Report> {
     let ResyncArgs { name, source, lost_writes, source_wins, wait } = args;
-    if source_wins {
-        // An older server would ignore the field.
-        ClusterVersion::new(client.preferred_status().await?.cluster_version).check(Feature::SourceWins)?;
-    }
-
     let source = (!source.from.is_empty()).then(|| source_of(source)).transpose()?;
     let lost_writes = match lost_writes {
         None => v1::LostWrites::Unspecified,
@@ -48,9 +43,7 @@ pub(super) async fn run(client: &Client, global: &Global, args: ResyncArgs) -> a
         subscription = follow_copy(client, &name, global.timeout.map(|timeout| timeout.0)).await?;
         text = format!("copied {}, {}\n", counted(subscription.copied_keys, "key"), outcome_text(&subscription));
     }
-    if subscription.differing_keys.is_none() {
-        print_note("note: later writes of this cluster stay; only an upgraded cluster reports those that differ");
-    } else if !wait {
+    if !wait {
         print_note(
             "note: after the copy, `understudy subscription list` names the keys that still differ from the source",
         );

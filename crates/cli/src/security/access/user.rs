@@ -90,19 +90,12 @@ async fn set_durability(
 ) -> anyhow::Result<v1::AccessChanged> {
     let wanted = level.map_or(v1::Durability::Unspecified, Into::into);
     let request = v1::ChangeUserRequest {
-        name: name.clone(),
+        name,
         default_durability: wanted.into(),
         clear_default_durability: level.is_none(),
         ..v1::ChangeUserRequest::default()
     };
-    let done = client.change_user(request).await?;
-    // An older server ignores these fields, and reports success.
-    if done.pending_members.is_empty() {
-        let users = client.show_access().await?.users;
-        let is_ignored = users.iter().any(|user| user.name == name && user.default_durability() != wanted);
-        ensure!(!is_ignored, "the server has not stored the level of user {name}; update all servers, and try again");
-    }
-    Ok(done)
+    Ok(client.change_user(request).await?)
 }
 
 pub(super) fn level_text(level: v1::Durability) -> String {

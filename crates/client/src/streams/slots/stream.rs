@@ -12,7 +12,7 @@ use understudy_api::v1::slots_client::SlotsClient;
 
 use crate::call_error::CallError;
 use crate::client::{Client, with_timeout};
-use crate::transport::call::{explain_unknown_call, random_bytes};
+use crate::transport::call::random_bytes;
 use crate::transport::last_byte::LastByte;
 use crate::transport::link::Link;
 use crate::transport::nodes::ANSWER_BYTES_MAX;
@@ -36,7 +36,7 @@ impl ConsumeStream {
         let address = link.address().to_owned();
         let (link, last_byte) = LastByte::observe(link);
         let mut slots = SlotsClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX);
-        let mut messages = slots.consume(request).await.map_err(explain_unknown_call)?.into_inner();
+        let mut messages = slots.consume(request).await?.into_inner();
         let start = messages.message().await?.ok_or_else(ended)?;
         Ok(Self { address, start, messages, last_byte })
     }
@@ -96,7 +96,7 @@ impl Client {
                 // A unary call is the same on the wire, but would return only with the whole answer.
                 let answer =
                     grpc.server_streaming(request, PathAndQuery::from_static(COPY_PATH), Codec::default()).await;
-                Ok((link, last_byte, answer.map_err(explain_unknown_call)?.into_inner()))
+                Ok((link, last_byte, answer?.into_inner()))
             }
             .boxed()
         });

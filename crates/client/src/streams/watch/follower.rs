@@ -12,7 +12,7 @@ use understudy_types::{Backoff, Position};
 use crate::client::{Client, with_timeout};
 use crate::error::ClientError;
 use crate::kv::read::ReadPreference;
-use crate::transport::call::{explain_unknown_call, position};
+use crate::transport::call::position;
 use crate::transport::classify::{Next, classify, describe};
 use crate::transport::last_byte::LastByte;
 use crate::transport::link::Link;
@@ -139,7 +139,7 @@ async fn open(
         let moves = client.moves();
         let attempt = async move {
             let (observed, last_byte) = LastByte::observe(Link::clone(&link));
-            let mut messages = kv(observed).watch(request).await.map_err(explain_unknown_call)?.into_inner();
+            let mut messages = kv(observed).watch(request).await?.into_inner();
             let first = messages.message().await?.ok_or_else(ended)?;
             Ok((Source { moves, address, messages, last_byte, _link: link }, first.position))
         };

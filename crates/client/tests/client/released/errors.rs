@@ -82,13 +82,12 @@ fn rpc_errors(reason: Reason, status: &Status) -> RpcError {
     RpcError { reason, message: String::new(), metadata: BTreeMap::<String, String>::new() }
 }
 
-fn call_errors(error: &CallError, refusal: RpcError) -> [CallError; 4] {
+fn call_errors(error: &CallError, refusal: RpcError) -> [CallError; 3] {
     let _: Option<Reason> = error.reason();
     let _: bool = error.is_transient();
 
     [
         CallError::Refused(refusal),
-        CallError::ServerTooOld { message: String::new() },
         CallError::Unavailable { why: String::new() },
         CallError::Unknown { why: String::new() },
     ]

@@ -6,39 +6,16 @@ use bytes::Bytes;
 use understudy_engine::{
     Action, CommitError, Compare, DeletedKeys, Output, Refusal, Relation, Step, StepResult, Target, Txn, Write,
 };
-use understudy_store::{KeyRange, Order, Store, Values};
+use understudy_store::{KeyRange, Order, Values};
 use understudy_types::limits::{TXN_DEPTH_MAX, TXN_PAGES_MAX, TXN_READ_BYTES_MAX, TXN_RESULT_BYTES_MAX, TXN_STEPS_MAX};
 use understudy_types::{DurabilityLevel, WatchExt};
-use understudy_wal::Record;
 
 use super::rig::*;
 use crate::common::*;
-use crate::writes::{Commit, Submit};
+use crate::writes::Submit;
 
 fn range(order: Order) -> Step {
     Step::Range { keys: KeyRange::default(), limit: None, order, values: Values::Omit, count_only: false }
-}
-
-#[tokio::test]
-async fn commits_keep_the_old_format_until_the_cluster_allows_metadata() {
-    let disk = Disk::new();
-    let engine = disk.open_primary();
-    let twice = || Commit { request_id: request(1), ..local(vec![put("a", "1"), put("a", "2"), delete("none")]) };
-    commit(&engine, twice()).await.unwrap();
-    commit(&engine, local(vec![put("a", "3")])).await.unwrap();
-    make_all_safe(&engine).await;
-    assert!(!disk.store.has_metadata());
-
-    engine.allow_metadata();
-    let again = || Commit { request_id: request(2), ..twice() };
-    commit(&engine, again()).await.unwrap();
-    let end = make_all_safe(&engine).await;
-    assert!(disk.store.has_metadata());
-    assert_eq!(engine.get(b"a", end.lsn).unwrap().unwrap().meta.writes, 2);
-    assert!(matches!(&records(&engine).last().unwrap().record, Record::Commit(last) if last.ops.len() == 1));
-    for repeated in [twice(), again()] {
-        assert!(commit(&engine, repeated).await.unwrap().already_done);
-    }
 }
 
 #[tokio::test]

@@ -122,7 +122,6 @@ impl<'a> Link<'a> {
             to,
             changes,
             receipts,
-            has_tally: true,
         })))
     }
 

@@ -125,15 +125,12 @@ async fn nothing_is_reverted_once_deletions_may_be_forgotten() {
 }
 
 #[tokio::test]
-async fn a_commit_names_its_user_once_the_cluster_allows_it() {
+async fn a_commit_names_its_user() {
     let rig = Rig::new();
-    for expected in ["", "ada"] {
-        let write = by("ada", Action::commit(vec![Op::put("k".into(), "1".into())]));
-        let end = rig.engine.execute(write, deadline()).await.unwrap().committed.position.lsn;
-        let record = rig.engine.records_after(Lsn::new(end.get() - 1), 1).unwrap().remove(0).record;
-        assert!(matches!(&record, Record::Commit(commit) if commit.user == expected), "{record:?}");
-        rig.engine.allow_users();
-    }
+    let write = by("ada", Action::commit(vec![Op::put("k".into(), "1".into())]));
+    let end = rig.engine.execute(write, deadline()).await.unwrap().committed.position.lsn;
+    let record = rig.engine.records_after(Lsn::new(end.get() - 1), 1).unwrap().remove(0).record;
+    assert!(matches!(&record, Record::Commit(commit) if commit.user == "ada"), "{record:?}");
 }
 
 #[tokio::test]

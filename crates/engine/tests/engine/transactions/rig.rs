@@ -35,7 +35,6 @@ impl Rig {
         let disk = Disk::new();
         let engine = disk.open_in(system_id, Arc::clone(&clock) as Arc<dyn Clock>);
         promote(&engine);
-        engine.allow_metadata();
         Self { following: follow_flush(&engine), engine, disk, clock, timelines: vec![(1, SIZE.log_start())] }
     }
 
@@ -61,7 +60,6 @@ impl Rig {
         self.hold().await;
         self.engine.stop().unwrap();
         self.engine = self.disk.open_in(self.engine.wal().system_id(), Arc::clone(&self.clock) as Arc<dyn Clock>);
-        self.engine.allow_metadata();
         self.fail_over();
         confirm(&self.engine);
         self.release();

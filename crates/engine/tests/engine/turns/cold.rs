@@ -66,7 +66,6 @@ async fn open() -> (Engine, Arc<ColdDisk>) {
     let shared = Arc::clone(&disk);
     let engine = Disk::new().open_cached(disk.clock.clone(), move |key, is_cache_only| shared.read(key, is_cache_only));
     promote(&engine);
-    engine.allow_metadata();
     follow_flush(&engine);
 
     lsns(engine.submit(["cold a", "cold b", "cold c", "cold d", "cold e"].map(|key| write(JOB, key, 1)))).await;
@@ -150,7 +149,6 @@ async fn a_write_is_answered_before_a_series_of_slow_ones_has_ended() {
         Ok(())
     });
     promote(&engine);
-    engine.allow_metadata();
     follow_flush(&engine);
 
     let mut tickets = engine.submit(["quick", "slow", "stuck"].map(|key| write(JOB, key, 1)));

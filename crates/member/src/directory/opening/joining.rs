@@ -14,7 +14,7 @@ use crate::directory::identity::random_u64;
 use crate::directory::{archive_key, lost_raft_state, regain, repository_access, users};
 use crate::error::NodeError;
 use crate::mesh::bootstrap::{Bootstrapper, InitialState, check_move, identify};
-use crate::mesh::{bootstrap, foreign, join};
+use crate::mesh::{bootstrap, foreign, join, upgrade};
 
 /// How often a node that has moved looks for other members that have.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -42,6 +42,7 @@ impl DataOpener {
     /// cluster.
     pub(super) async fn join_cluster(&mut self) -> Result<(), NodeError> {
         let node = &self.node;
+        upgrade::check_at_start(node).await?;
         node.set_waiting_for(Some("no cluster has been made yet, or none has been reached".to_owned()));
         let (system_id, segment_size) = self.wait_for_cluster().await?;
         self.data_dir.join_cluster(Arc::clone(&node.machine.files), system_id, segment_size).await?;
@@ -51,6 +52,7 @@ impl DataOpener {
         }
         self.wait_for_membership(system_id).await?;
         self.wait_for_address().await?;
+        upgrade::raise_to_oldest(node).await;
         let config = &node.config;
         let member = node.control.state().with(|applied| applied.state.members.get(&node.me.node_id).cloned());
         if let Some(member) = member {

@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use understudy_rules::members::roster::HighWaterMarks;
 use understudy_types::data_dir::{MARKS, REVERTED};
-use understudy_types::{NodeId, run_blocking};
+use understudy_types::{FileError, NodeId, run_blocking};
 use understudy_wal::files::{Files, RealFiles};
 use understudy_wal::small_file::{self, FileState};
 
 use super::PeerFilter;
-use crate::directory::identity::{DataDirError, failed};
+use crate::directory::identity::DataDirError;
 
 const MARKS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -40,7 +40,7 @@ impl Revert {
     /// Blocks on IO.
     pub(crate) fn read(data_dir: &Path, node: NodeId) -> Result<Option<Self>, DataDirError> {
         let path = data_dir.join(REVERTED);
-        Ok(match small_file::read::<Self>(&RealFiles, &path).map_err(failed("read", &path))? {
+        Ok(match small_file::read::<Self>(&RealFiles, &path).map_err(FileError::of("read", &path))? {
             FileState::Intact(revert) => Some(revert).filter(|revert| revert.node == node),
             FileState::Missing => None,
             // It still says that there was a finding.
@@ -51,7 +51,7 @@ impl Revert {
     /// Blocks on IO.
     pub(crate) fn write(&self, files: &dyn Files, data_dir: &Path) -> Result<(), DataDirError> {
         let path = data_dir.join(REVERTED);
-        small_file::write(files, &path, self).map_err(failed("write", &path))
+        Ok(small_file::write(files, &path, self).map_err(FileError::of("write", &path))?)
     }
 }
 

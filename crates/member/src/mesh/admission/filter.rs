@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use understudy_api::internal::{self, Greeting};
 use understudy_raft::{AppliedState, DurableState};
 use understudy_rules::members::roster::{HighWaterMarks, PREDECESSOR_MS_MAX, Roster, Route};
-use understudy_types::{Feature, Incarnation, Lsn, NodeId, TimelineId, WatchExt, millis};
+use understudy_types::{Incarnation, Lsn, NodeId, TimelineId, WatchExt, millis};
 
 use super::Revert;
 use crate::directory::promises::Promises;
@@ -210,12 +210,7 @@ impl PeerFilter {
             incarnation: self.me.incarnation.get(),
             target_node_id: node.get(),
             marks: (state.identity_state == IdentityState::Admitted).then(|| marks_to_wire(marks)),
-            // A reverted node needs the help of all voters, and older programs cannot give it.
-            target_marks: cluster
-                .version
-                .check(Feature::Marks)
-                .ok()
-                .map(|()| marks_to_wire(state.roster.marks_of(node))),
+            target_marks: Some(marks_to_wire(state.roster.marks_of(node))),
             target_incarnation: running.unwrap_or_default().get(),
             is_copy: state.identity_state == IdentityState::Copy,
             target_has_copy: node != self.me.node_id && state.roster.has_copy(node, self.now_ms()),
@@ -226,7 +221,7 @@ impl PeerFilter {
     }
 
     /// Takes a message of a process of `node`, and returns whether that process counts as the member. The first message of a
-    /// stream has a greeting, unless it comes from an older program.
+    /// stream has a greeting.
     pub(crate) fn meet(
         &self,
         node: NodeId,

@@ -19,11 +19,11 @@ use understudy_backup::repository::{Encryption, Repository, RepositoryError};
 use understudy_backup::restore::Request;
 use understudy_rules::settings::{Settings, apply_changes};
 use understudy_types::data_dir::FORMER_PEERS;
-use understudy_types::{SystemId, WatchExt, run_blocking};
+use understudy_types::{FileError, SystemId, WatchExt, run_blocking};
 use understudy_wal::files::{RealFiles, read_file};
 
 use super::{RETRY_INTERVAL, Refusal, ask_all, describe_added};
-use crate::directory::identity::failed;
+use crate::directory::identity::DataDirError;
 use crate::directory::moves::{self, Proof};
 use crate::directory::staging;
 use crate::error::NodeError;
@@ -79,7 +79,9 @@ impl InitialRestore {
 pub(crate) async fn run(node: &NodeHandles, is_restored: bool) -> Result<(), NodeError> {
     let data_dir = node.config.data_dir.clone();
     let path = data_dir.join(FORMER_PEERS);
-    let stored = run_blocking(move || read_file(&RealFiles, &path).map_err(failed("read", &path))).await?;
+    let stored = run_blocking(move || read_file(&RealFiles, &path).map_err(FileError::of("read", &path)))
+        .await
+        .map_err(DataDirError::from)?;
     let former_peers: Vec<String> =
         String::from_utf8_lossy(&stored.unwrap_or_default()).lines().map(str::to_owned).collect();
 

@@ -161,10 +161,7 @@ fn check_certified(state: &ClusterState, certified: &MemberNames, name: &str, ad
 
 /// Returns the name of the new node.
 fn check_identity(state: &ClusterState, identity: &IdentifyResponse) -> Result<NodeName, Status> {
-    state.version.check(Feature::AddMember).map_err(|error| Status::failed_precondition(error.to_string()))?;
-    if identity.non_voter {
-        state.version.check(Feature::NonVoters).map_err(|error| Status::failed_precondition(error.to_string()))?;
-    }
+    state.version.check(Feature::Changes).map_err(|error| Status::failed_precondition(error.to_string()))?;
     let newest = ClusterVersion::new(identity.newest_version);
     if newest < state.version {
         return Err(Status::invalid_argument(format!(

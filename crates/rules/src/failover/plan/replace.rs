@@ -4,7 +4,7 @@
 //! next primary would have the same problem and would be replaced again, while the present one may still answer reads, or be the
 //! only node with all acknowledged commits.
 
-use understudy_types::{Feature, NodeId, SyncMode};
+use understudy_types::{NodeId, SyncMode};
 
 use super::suspect::Suspicion;
 use crate::failover::election::{primary_end, rehearse, successor};
@@ -58,7 +58,7 @@ pub(super) fn preferred_successor(state: &ClusterState, nodes: &Assessment, faul
 fn may_leave_slow_disk(state: &ClusterState) -> bool {
     let is_wanted = state.settings.slow_disk_failover && state.settings.automatic_failover;
     let may_lose_commits = state.sync.mode == SyncMode::Async || state.settings.may_lose_commits();
-    is_wanted && !may_lose_commits && state.version.check(Feature::SlowDiskFailover).is_ok()
+    is_wanted && !may_lose_commits
 }
 
 struct Case<'a> {

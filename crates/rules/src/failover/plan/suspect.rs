@@ -98,7 +98,6 @@ impl fmt::Display for Suspicion {
             Self::Unconfirmed { primary } => {
                 write!(f, "primary {primary} is no longer confirmed by a majority of voters")
             }
-            // Nodes of older releases recognize this reason by its first six words.
             Self::WithoutStandbys { primary, needed } => {
                 write!(
                     f,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use understudy_types::{Feature, Generation, NodeId, SyncMode, SystemId, TimelineId, TimelineSwitch, limits};
+use understudy_types::{Generation, NodeId, SyncMode, SystemId, TimelineId, TimelineSwitch, limits};
 
 use super::members::{
     add_member, add_voter, admit_name, drop_member, finish_join, finish_removal, record_outage, remove_member,
@@ -16,6 +16,7 @@ use crate::members::reseed::{self, Reseed};
 use crate::members::{self, verification};
 use crate::settings;
 use crate::state::event::{self, EVENTS_MAX, Event};
+use crate::state::replay::Since;
 use crate::state::rewind::Rewind;
 use crate::state::{ClusterState, Election, HistoryEntry, Member, MemberKind, Settings, SyncList, timeline_history};
 
@@ -43,7 +44,7 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
             let mut access = access.as_deref().or(restored).cloned().unwrap_or_default();
             // Restored users keep the rights that their programs know.
             if access.is_unused() {
-                access.strict = version.check(Feature::StrictRights).is_ok();
+                access.strict = Since::StrictRights.holds_in(*version);
             }
             let next = ClusterState {
                 system_id: *system_id,
@@ -63,8 +64,7 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
         Command::BeginElection { generation, timeline, reason, preferred } => {
             check_generation(state, *generation)?;
             // Such an election overtakes a stray seal, and replaces one that this seal blocks.
-            let skips =
-                *timeline > state.newest_timeline().next() && state.version.check(Feature::SkippedTimelines).is_ok();
+            let skips = *timeline > state.newest_timeline().next() && Since::SkippedTimelines.holds_in(state.version);
             if !skips {
                 check_no_election(state)?;
             }
@@ -102,7 +102,7 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
                 reason += &Rewind::default().reason(switch_lsn);
                 rewind.get_or_insert_default();
             }
-            let rewind = rewind.filter(|_| state.version.check(Feature::Rewinds).is_ok());
+            let rewind = rewind.filter(|_| Since::Rewinds.holds_in(state.version));
             promote(state, HistoryEntry { switch, safe_lsn, node, incarnation, reason, time_ms, rewind }, sync)
         }
         Command::SetSync { generation, timeline, sync, damage_epochs } => {

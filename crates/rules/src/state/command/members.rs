@@ -3,10 +3,11 @@
 //! The voters change one at a time, in several steps. A non-voter is in no majority, so a single command adds, replaces or
 //! removes it, also beside a change of the voters.
 
-use understudy_types::{Feature, NodeId, NodeName, SyncMode, TimelineId, limits};
+use understudy_types::{NodeId, NodeName, SyncMode, TimelineId, limits};
 
 use super::Rejection;
 use super::apply::{check_no_election, member, still_counted};
+use crate::state::replay::Since;
 use crate::state::{ClusterState, Member, Tags};
 
 /// `new` takes over the name of `old`. Rejected if the WAL of `old` is relied on: the sync list shows which nodes have
@@ -94,7 +95,7 @@ pub(super) fn add_member(state: &ClusterState, node: NodeId, new: Member) -> Res
 /// The replacement or removal of another member cancels a removal whose node is still a member. Otherwise it could block all
 /// repairs: it never ends if another member is lost meanwhile, or if the node becomes the primary.
 fn check_nobody_leaves(state: &ClusterState) -> Result<(), Rejection> {
-    let can_cancel = |node: &NodeId| state.members.contains_key(node) && state.version.check(Feature::Repairs).is_ok();
+    let can_cancel = |node: &NodeId| state.members.contains_key(node) && Since::Repairs.holds_in(state.version);
     let leaving = state.leaving.filter(|node| !can_cancel(node));
     leaving.map_or(Ok(()), |node| Err(Rejection::Leaving { name: state.name_of(node) }))
 }
@@ -173,7 +174,7 @@ pub(super) fn admit_name(state: &ClusterState, name: &NodeName) -> Result<Cluste
 
 /// See [`super::Command::SetAddress`]. An election may need the member to end.
 pub(super) fn set_address(state: &ClusterState, node: NodeId, address: &str) -> Result<ClusterState, Rejection> {
-    if state.version.check(Feature::MovesInElections).is_err() {
+    if !Since::MovesInElections.holds_in(state.version) {
         check_no_election(state)?;
     }
     let moved = Member { address: address.to_owned(), ..member(state, node)?.clone() };
@@ -189,7 +190,7 @@ pub(super) fn set_address(state: &ClusterState, node: NodeId, address: &str) -> 
 /// the list (INV-DURABLE). An election may need new tags to end, and a promotion that was planned before the change is
 /// stale.
 pub(super) fn retag(state: &ClusterState, node: NodeId, tags: &Tags) -> Result<ClusterState, Rejection> {
-    let repairs = state.version.check(Feature::Repairs).is_ok();
+    let repairs = Since::Repairs.holds_in(state.version);
     if !repairs {
         check_no_election(state)?;
     }

@@ -54,7 +54,7 @@ fn replay_all(fixture: &Fixture) -> Result<States> {
     Ok(states)
 }
 
-fn replay(dir: &Path) -> Result<ClusterState> {
+pub(super) fn replay(dir: &Path) -> Result<ClusterState> {
     let identity: Value = small_file::decode(&std::fs::read(dir.join("identity"))?)?;
     let node = NodeId::new(identity["node_id"].as_u64().context("a node id")?);
     Ok(understudy_raft::read_state(dir, node)?)

@@ -7,7 +7,6 @@ use understudy_rules::access::{
     Access, BuiltIn, Caller, Change, ChangeError, Credentials, Grant, Login, Name, Need, RateLimits, Role, check,
     default_host_rules,
 };
-use understudy_types::Feature;
 
 use super::{CurrentState, File, Record, Step, to_wire};
 use crate::exit::UsageError;
@@ -55,10 +54,9 @@ pub(super) fn plan(file: &File, found: &CurrentState, record: &mut Record<'_>) -
             rights.push(Change::SetHostRules { rules: rules.clone() });
         }
     }
-    // Older servers take these one by one. In this order, no user lacks a right meanwhile.
     rights.extend(changes.revoked);
     rights.extend(removals(file, present, record));
-    if rights.len() > 1 && found.version.check(Feature::AccessBatches).is_ok() {
+    if rights.len() > 1 {
         rights = vec![Change::Batch(rights)];
     }
     let enable = (file.access.enabled == Some(true) && !present.enabled).then_some(Change::Enable(true));

@@ -18,8 +18,7 @@ const ENTRY_BYTES: usize = 16;
 type Entries = BTreeMap<String, String>;
 
 pub(super) struct Record<'a> {
-    /// `None` if the cluster version allows no record.
-    stored: Option<&'a Entries>,
+    stored: &'a Entries,
     /// The start of the keys of this file's owner.
     prefix: String,
     /// The whole record while the steps run.
@@ -31,9 +30,9 @@ pub(super) struct Record<'a> {
 impl<'a> Record<'a> {
     pub fn of(file: &File, found: &'a CurrentState) -> anyhow::Result<Self> {
         let mut record = Self {
-            stored: found.managed.as_ref(),
+            stored: &found.managed,
             prefix: file.owner.as_ref().map(|owner| format!("{owner}/")).unwrap_or_default(),
-            during: found.managed.clone().unwrap_or_default(),
+            during: found.managed.clone(),
             after: Entries::new(),
         };
 
@@ -104,7 +103,7 @@ impl<'a> Record<'a> {
 
     /// Adds the steps that store the entries that differ.
     pub fn around(self, steps: Vec<Step>) -> anyhow::Result<Vec<Step>> {
-        let Some(mut stored) = self.stored.cloned() else { return Ok(steps) };
+        let mut stored = self.stored.clone();
         let mut all = remember(&mut stored, self.during)?;
         all.extend(steps);
         all.extend(remember(&mut stored, self.after)?);

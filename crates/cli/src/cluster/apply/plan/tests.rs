@@ -40,7 +40,7 @@ fn found(state: &ClusterState) -> CurrentState {
         settings: state.settings.clone(),
         access: Access::clone(&state.access),
         right_passwords: state.access.users.keys().cloned().collect(),
-        managed: Some(state.managed.clone()),
+        managed: state.managed.clone(),
         caller: Some(Credentials { claimed: "root".parse().ok(), ..anonymous }),
     }
 }
@@ -98,7 +98,7 @@ fn a_file_takes_away_what_files_have_given_and_leaves_what_an_operator_has_added
          roles.shop.grants = [{ prefix = 'b', write = true }]
          users = { app.roles = ['replication'], ann = {} }",
     );
-    let state = after(&first(), &plan(&by_hand, &CurrentState { managed: None, ..found(&first()) }).unwrap());
+    let state = ClusterState { managed: first().managed, ..after(&first(), &plan(&by_hand, &unrecorded()).unwrap()) };
     assert_eq!(
         lines(&steps(&state, SECOND)),
         [
@@ -151,31 +151,26 @@ fn a_run_that_is_killed_after_any_step_can_be_finished_or_rolled_back() {
     }
 }
 
+/// A cluster that remembers no file.
+fn unrecorded() -> CurrentState {
+    CurrentState { managed: BTreeMap::new(), ..found(&first()) }
+}
+
 #[test]
 fn a_list_of_settings_counts_only_while_the_cluster_remembers_none() {
     let file = File { adopted: ["Sync-Mode".to_owned()].into(), ..file("cluster.backup_keep = 9") };
     let status = v1::StatusResponse { writable: true, ..status("a") };
     let prepared = |managed| lines(&prepare(&file, &CurrentState { managed, ..found(&first()) }, &status).unwrap());
-    assert_eq!(prepared(None), ["change sync_mode from async to preferred"]);
-    assert_eq!(prepared(Some(BTreeMap::new())), prepared(None));
-    assert!(prepared(Some([("cluster".to_owned(), "[]".to_owned())].into())).is_empty());
+    assert_eq!(prepared(BTreeMap::new()), ["change sync_mode from async to preferred"]);
+    assert!(prepared([("cluster".to_owned(), "[]".to_owned())].into()).is_empty());
 }
 
 #[test]
 fn new_values_precede_a_rollout_only_for_writes_or_a_removal() {
-    let file = file(
-        "cluster = { sync_mode = 'preferred', archive_url = '/a', slow_disk_failover = false }\nmembers.remove = ['b']",
-    );
+    let file = file("cluster = { sync_mode = 'preferred', archive_url = '/a' }\nmembers.remove = ['b']");
     let prepared = |writable, members| {
         let status = v1::StatusResponse { writable, ..status(members) };
-        lines(
-            &prepare(
-                &file,
-                &CurrentState { managed: None, version: ClusterVersion::new(9), ..found(&first()) },
-                &status,
-            )
-            .unwrap(),
-        )
+        lines(&prepare(&file, &unrecorded(), &status).unwrap())
     };
     assert!(prepared(true, "a").is_empty());
     assert_eq!(prepared(false, "a"), ["change sync_mode from async to preferred"]);

@@ -20,7 +20,7 @@ pub fn header_offset(head: &[u8], separators: &[u8]) -> Option<usize> {
 
         titles += usize::from(!text.is_empty());
         let may_be_row = SEPARATORS.iter().chain(separators).any(|it| has_second_cell(text, *it));
-        if may_be_row || titles > TITLE_LINES_MAX || foreign::is_recognized(text) {
+        if may_be_row || titles > TITLE_LINES_MAX || foreign::is_no_title(text) {
             return None;
         }
         offset += line.len();

@@ -76,13 +76,6 @@ impl<'a> Scanner<'a> {
         self.fields(true)
     }
 
-    /// Returns the text of an array whose opening bracket is consumed.
-    pub fn rest_of_array(mut self) -> Result<String, LoadError> {
-        self.text.push(b'[');
-        self.nested()?;
-        self.input.utf8(self.text, self.place.line)
-    }
-
     fn fields(mut self, mut after_value: bool) -> Result<Object, LoadError> {
         let mut fields = Vec::new();
         let opens_etcd_records = loop {

@@ -75,12 +75,4 @@ proptest! {
         prop_assert_eq!(way.last(), Some(&new));
     }
 
-    #[test]
-    fn older_servers_refuse_nothing_that_both_files_allow(files in prop::array::uniform2(any_file(&["all", "+r1"]))) {
-        let ([old, new], way) = walk(&files, ClusterVersion::new(10));
-        for now in &way {
-            prop_assert_eq!(&(&old & &new) - now, BTreeSet::new());
-        }
-        prop_assert_eq!(way.last(), Some(&new));
-    }
 }
