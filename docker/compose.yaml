@@ -1,7 +1,6 @@
 # Three nodes that form a cluster automatically.
 #
-# WARNING: Do not use the flag -p for a second cluster. It shares the volumes of the first one, and "-p test down -v" deletes them.
-# Run this in bash instead, before any command for the second cluster. Docker then chooses free ports:
+# For a second cluster, run this in bash before any command for it. Docker then chooses free ports:
 #
 #   export COMPOSE_PROJECT_NAME=test UNDERSTUDY_{,HTTP_}PORT_{A,B,C}=127.0.0.1:
 #
@@ -16,6 +15,9 @@
 #
 # There is no TLS and there are no users; secure.yaml adds both. To let other machines reach node a, set UNDERSTUDY_PORT_A=7401.
 
+name: understudy
+include: [{path: projects/check.yaml, project_directory: "projects/${COMPOSE_CHECK_AS:-${COMPOSE_PROJECT_NAME}}"}]
+
 x-node: &node
   image: ${UNDERSTUDY_IMAGE:-understudy:dev}
   restart: unless-stopped
@@ -25,6 +27,8 @@ x-node: &node
   healthcheck: {test: [CMD, understudy, ping, --settled, --timeout, 4s]}
   networks: [cluster]
   environment:
+    # The ports are published on 127.0.0.1 only.
+    UNDERSTUDY_ALLOW_OPEN: "true"
     UNDERSTUDY_CONSOLE_SHOWS_DATA: ${UNDERSTUDY_CONSOLE_SHOWS_DATA:-false}
 
 # The volumes have the long syntax, because Compose 2 reads "a:/var" as a path on the Windows drive A.

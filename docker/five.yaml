@@ -12,6 +12,7 @@ x-node: &node
   healthcheck: {test: [CMD, understudy, ping, --settled, --timeout, 4s]}
   networks: [cluster]
   environment:
+    UNDERSTUDY_ALLOW_OPEN: "true"
     UNDERSTUDY_CONSOLE_SHOWS_DATA: ${UNDERSTUDY_CONSOLE_SHOWS_DATA:-false}
 
 services:

@@ -12,6 +12,7 @@ services:
     healthcheck: {test: [CMD, understudy, ping, --settled, --timeout, 4s]}
     networks: [cluster]
     environment:
+      UNDERSTUDY_ALLOW_OPEN: "true"
       UNDERSTUDY_CONSOLE_SHOWS_DATA: ${UNDERSTUDY_CONSOLE_SHOWS_DATA:-false}
     hostname: r
     command: [server, --name, r, --data-dir, /var/lib/understudy, --listen, "0.0.0.0:7400", --http-listen, "0.0.0.0:7480", --advertise, "r:7400",

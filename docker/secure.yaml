@@ -4,7 +4,7 @@
 #   docker compose -f docker/compose.yaml -f docker/secure.yaml run --rm setup
 #   docker compose -f docker/compose.yaml -f docker/secure.yaml run --rm admin status
 #
-# A cluster that was open stays open until the job "setup" has succeeded. A plain "up -d" starts that job too, but hides its result.
+# A cluster that was open admits only the admin until the job "setup" has succeeded. A plain "up -d" starts that job too, but hides its result.
 # The volume "ca" has the key of the CA and the admin's certificate. Each node sees only its own key.
 
 x-node: &node
@@ -16,6 +16,7 @@ x-node: &node
     UNDERSTUDY_TLS_CERT: /etc/understudy/tls/node.crt
     UNDERSTUDY_TLS_KEY: /etc/understudy/tls/node.key
     UNDERSTUDY_INITIAL_ADMIN: admin
+    UNDERSTUDY_ALLOW_OPEN: "false"
 
 x-tool: &tool
   image: ${UNDERSTUDY_IMAGE:-understudy:dev}
@@ -67,7 +68,7 @@ services:
     command:
       - |
         refuse() {
-          echo "THE CLUSTER IS OPEN to everybody who can connect: $$1." >&2
+          echo "Access control is still off, so only the admin gets in: $$1." >&2
           shift
           echo 'Take these steps, where "compose" is docker compose with all your files:' >&2
           printf '  %s\n' "$$@" >&2

@@ -83,7 +83,7 @@ impl Compose {
         Ok(Compose { project, image, files, nodes: NODES.to_vec(), ports })
     }
 
-    /// The environment variables that make `docker-compose` use this project and its ports.
+    /// The environment variables that make Compose use this project and its ports.
     pub fn environment(&self) -> Vec<(String, String)> {
         let names = ["COMPOSE_PROJECT_NAME", "COMPOSE_VOLUME_PREFIX"];
         let mut environment = names.map(|name| (name.to_owned(), self.project.clone())).to_vec();
@@ -107,7 +107,7 @@ impl Compose {
     /// Like [`Compose::lines_here`], and makes the commands use this project from any folder. They need [`Compose::environment`].
     pub fn commands_here(&self, lines: &str) -> String {
         self.lines_here(lines)
-            .replace("docker compose", "docker-compose")
+            .replace("docker compose", &binary().to_string_lossy())
             .replace("-f docker/", &format!("-f {}/docker/", workspace().display()))
             .replace("understudy_cluster", &self.network())
     }
@@ -134,12 +134,12 @@ impl Compose {
     }
 
     pub fn container(&self, name: &str) -> String {
-        format!("{}_{name}_1", self.project)
+        format!("{}-{name}-1", self.project)
     }
 
-    /// Runs `docker-compose` for this project.
+    /// Runs Compose for this project.
     pub fn compose(&self, arguments: &[&str]) -> Result<String> {
-        let mut command = Command::new("docker-compose");
+        let mut command = Command::new(binary());
         let files = self.files.iter().flat_map(|file| [OsStr::new("--file"), file.as_os_str()]);
         command.args(files).args(arguments).envs(self.environment());
         run(&mut command)
@@ -188,10 +188,15 @@ impl Drop for Compose {
     }
 }
 
+/// The binary of Compose.
+pub fn binary() -> PathBuf {
+    std::env::var_os("UNDERSTUDY_COMPOSE").unwrap_or_else(|| "docker-compose".into()).into()
+}
+
 /// Checks that this machine can run the containers.
 fn probe() -> Result<()> {
     docker(["info"]).context("the container engine does not answer")?;
-    run(Command::new("docker-compose").arg("version"))?;
+    run(Command::new(binary()).arg("version"))?;
     let uid = rustix::process::getuid();
     ensure!(uid.is_root(), "only root can read the volumes");
     Ok(())

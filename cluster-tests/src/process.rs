@@ -18,6 +18,13 @@ const FREEZE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// variable, and [`crate::cluster::Options::adaptive_timeout`] overrides it.
 pub const FIXED_TIMEOUT: (&str, &str) = ("UNDERSTUDY_ADAPTIVE_TIMEOUT", "off");
 
+/// Most tests are about something else than these. A flag overrides each of them, and older binaries ignore the first.
+const CONSENTS: [&str; 3] =
+    ["UNDERSTUDY_ALLOW_OPEN", "UNDERSTUDY_ALLOW_OPEN_PEER_PORT", "UNDERSTUDY_ALLOW_SHELL_COMMANDS"];
+
+/// The flags with which a server has the real defaults.
+pub const NO_CONSENTS: [&str; 3] = ["--allow-open=false", "--allow-open-peer-port=false", "--allow-shell-commands="];
+
 /// Returns the path in `UNDERSTUDY_BIN`, or otherwise the server binary next to this program.
 pub fn server_binary() -> Result<PathBuf> {
     if let Some(set) = std::env::var_os("UNDERSTUDY_BIN") {
@@ -67,6 +74,7 @@ impl Server {
         let log = log.with_context(|| format!("cannot open {}", launch.log.display()))?;
         let mut command = Command::new(&launch.binary);
         command.args(&launch.arguments).stdin(Stdio::null()).env(FIXED_TIMEOUT.0, FIXED_TIMEOUT.1);
+        command.envs(CONSENTS.map(|variable| (variable, "true")));
         command.stderr(log.try_clone().context("cannot share the log file")?).stdout(log);
         let child = command.spawn().with_context(|| format!("cannot start {}", launch.binary.display()))?;
         let pid = Pid::from_child(&child);

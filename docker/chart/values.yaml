@@ -83,6 +83,10 @@ backup:
 # Creates the cluster from a repository. These values have no effect on a cluster that exists.
 restore:
   url: ""
+  # Required with the url. `replace` fences the old cluster and takes its place; `copy` does not affect it.
+  intent: ""
+  # Replaces the old cluster although the new one may lack later commits, for example in a second restore.
+  allowDataLoss: false
   # The cluster to restore, if the repository has several.
   systemId: ""
   # A time in RFC 3339, or the name of a restore point. Without either, everything is restored.

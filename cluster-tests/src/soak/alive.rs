@@ -29,6 +29,19 @@ pub fn must_accept_writes(names: &[String], latest: &StatusResponse, broken: &Br
         sync.members.iter().any(|listed| listed == name) && member(latest, name).is_some_and(|member| !member.damaged)
     };
     let may_be_listed = |name: &str| member(latest, name).is_some_and(|member| !member.no_sync);
+    // The primary may be any of them.
+    let standbys_needed = match sync.mode() {
+        SyncMode::Required => acks,
+        SyncMode::Preferred => usize::from(
+            latest
+                .members
+                .iter()
+                .filter(|it| !it.no_sync && it.role() != understudy_api::v1::MemberRole::Witness)
+                .count()
+                >= 3,
+        ),
+        SyncMode::Async | SyncMode::Unspecified => 0,
+    };
     let can_write = |group: &[&String]| {
         let works = |one: &&String| {
             let reaches = |other: &&String| !broken.links.contains(&((*one).clone(), (*other).clone()));
@@ -40,7 +53,7 @@ pub fn must_accept_writes(names: &[String], latest: &StatusResponse, broken: &Br
         2 * group.len() > names.len()
             && group.iter().all(works)
             && has_everything
-            && (sync.mode() != SyncMode::Required || group.iter().filter(|name| may_be_listed(name)).count() > acks)
+            && (standbys_needed == 0 || group.iter().filter(|name| may_be_listed(name)).count() > standbys_needed)
     };
     // Tries every set of nodes; the bits of `set` select its members.
     (0_usize..1 << names.len()).any(|set| {

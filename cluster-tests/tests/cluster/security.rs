@@ -2,6 +2,7 @@
 
 mod access;
 mod access_on;
+mod defaults;
 mod first_moment;
 mod owners;
 mod secure_duties;

@@ -15,7 +15,7 @@ use understudy_member::audit;
 use understudy_member::node::NodeHandles;
 use understudy_member::view::{NodeView, until_denied};
 use understudy_raft::AppliedState;
-use understudy_rules::access::{self, Caller, Need};
+use understudy_rules::access::{self, Access, Caller, Need};
 use understudy_rules::state::ClusterState;
 use understudy_types::WatchExt;
 
@@ -74,23 +74,24 @@ impl Authorizer {
 
     /// Whether the caller may have password hashes. While access control is off, nobody has proved to be an admin.
     pub fn shows_hashes(&self, caller: &Caller) -> bool {
-        let is_admin = |state: &ClusterState| matches!(access::check(&state.access, caller, Need::Admin), Ok(Some(_)));
-        is_admin(&self.view.get().cluster) && is_admin(&self.applied.get().state)
+        self.holds_in_both(|access| matches!(access::check(access, caller, Need::Admin), Ok(Some(_))))
     }
 
     /// Whether the caller may see the prepared transactions and the addresses of other clients.
     pub fn shows_clients(&self, caller: &Caller) -> bool {
-        let is_monitor = |state: &ClusterState| access::check(&state.access, caller, Need::Monitor).is_ok();
-        is_monitor(&self.view.get().cluster) && is_monitor(&self.applied.get().state)
+        self.holds_in_both(|access| access::check(access, caller, Need::Monitor).is_ok())
     }
 
     /// Whether the caller may see shell commands and their output, which may contain passwords. A node that still replays the Raft
     /// log shows them to nobody.
     pub fn shows_commands(&self, caller: &Caller) -> bool {
         let (view, applied) = (self.view.get(), self.applied.get());
-        let is_admin = |state: &ClusterState| access::check(&state.access, caller, Need::Admin).is_ok();
         let is_replaying = applied.state.is_bootstrapped() && !view.knows_users() && !self.is_listed();
-        !is_replaying && is_admin(&view.cluster) && is_admin(&applied.state)
+        !is_replaying && self.holds_in_both(|access| access::check(access, caller, Need::Admin).is_ok())
+    }
+
+    fn holds_in_both(&self, holds: impl Fn(&Access) -> bool) -> bool {
+        holds(self.view.get().access()) && holds(&self.applied.get().state.access)
     }
 }
 
@@ -106,13 +107,17 @@ pub(crate) struct Permit {
 impl Permit {
     /// Call this with the state whose generation is about to be proposed.
     pub fn check(&self, state: &ClusterState) -> Result<(), RpcError> {
-        let checked = access::check(&state.access, &self.caller, self.need).map(drop);
+        self.check_against(&state.access)
+    }
+
+    fn check_against(&self, access: &Access) -> Result<(), RpcError> {
+        let checked = access::check(access, &self.caller, self.need).map(drop);
         checked.map_err(|denied| self.authorizer.view.get().refuse(&self.caller, self.operation, &denied))
     }
 
     /// Call this after a wait, before an action that does not go through Raft.
     pub fn check_now(&self) -> Result<(), RpcError> {
-        self.check(&self.authorizer.view.get().cluster)?;
+        self.check_against(self.authorizer.view.get().access())?;
         self.check(&self.authorizer.applied.get().state)
     }
 

@@ -5,7 +5,6 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::{convert, v1};
 use understudy_backup::follow::recovery::Promotion;
 use understudy_backup::repository::lineage::Parent;
-use understudy_backup::repository::{Encryption, Repository};
 use understudy_backup::succession::SuccessionError;
 use understudy_member::directory::recovery::PromotionReport;
 use understudy_rules::access::{Caller, Need};
@@ -94,11 +93,6 @@ impl Admin {
         if self.node.view.with(|view| view.cluster.history.is_empty() || view.cluster.pending_rewind().is_some()) {
             return Err(RpcError::not_ready(PROMOTION, "its cluster is starting"));
         }
-        if intent == Some(Intent::Replace)
-            && let Some(outcome) = self.claim_later().await
-        {
-            return outcome.map_err(|why| RpcError::refused("the claim", &why));
-        }
         let known = self.finished_promotion(intent).ok_or_else(|| {
             RpcError::invalid_argument(
                 "this server is a member of a cluster, which elects its primary automatically; promote is for servers that \
@@ -131,35 +125,5 @@ impl Admin {
             warnings: vec!["this call has changed nothing; the log of the promotion says what may be lost".to_owned()],
             ..v1::PromoteResponse::default()
         })
-    }
-
-    /// Fences the parent of this cluster, in the repository from which the data came. `None` if this cluster was made as a copy
-    /// or a replacement, is fenced, or came from no repository.
-    async fn claim_later(&self) -> Option<Result<v1::PromoteResponse, String>> {
-        let view = self.node.view.get();
-        let cluster = &view.cluster;
-        let parent = Parent::of(&cluster.history)?;
-        let rewind = cluster.history.iter().filter_map(|entry| entry.rewind()).rfind(|it| it.parent.is_some())?;
-        let is_decided =
-            cluster.predecessor.as_ref().is_some_and(|it| it.successor_kind.is_none_or(SuccessorKind::fences));
-        if is_decided || view.is_fenced() || rewind.cause == Cause::Recovery {
-            return None;
-        }
-
-        let is_encrypted =
-            cluster.predecessor.as_ref().map_or(cluster.settings.archive_encryption, |it| it.is_encrypted);
-        let encryption =
-            Encryption::with_key_file(self.node.config.archive_key_file.as_deref().filter(|_| is_encrypted));
-        let effect = match Repository::open(&rewind.source, parent.system_id, encryption) {
-            Ok(repository) => repository.fence(cluster.system_id).await,
-            Err(error) => Err(error.to_string()),
-        };
-        Some(effect.map(|effect| v1::PromoteResponse {
-            system_id: cluster.system_id.to_string(),
-            old_system_id: parent.system_id.to_string(),
-            position: Some(parent.at.into()),
-            warnings: vec![effect],
-            ..v1::PromoteResponse::default()
-        }))
     }
 }

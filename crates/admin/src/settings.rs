@@ -20,7 +20,7 @@ use understudy_backup::base_backup::schedule::Schedule;
 use understudy_backup::repository::Repository;
 use understudy_net::tls::ServerTls;
 use understudy_raft::ProposeError;
-use understudy_rules::access::{Access, Caller, Need};
+use understudy_rules::access::{Caller, Need};
 use understudy_rules::settings::etcd::{Alarm, alarms, format_alarms};
 use understudy_rules::settings::{
     SETTINGS, Setting, SettingError, Settings, TakesEffect, apply_changes, canonical_changes, is_shell_command, nearest,
@@ -60,8 +60,8 @@ pub trait ServerSettings: Send + Sync {
     /// Blocks on IO: the file is read again to find the settings that a restart would change.
     fn rows(&self) -> Vec<v1::Setting>;
 
-    /// Blocks on IO. Returns the errors with which a restart would fail in a cluster with `access`. `tls` is what the server uses now.
-    fn check_file(&self, access: &Access, tls: Option<&ServerTls>) -> Result<(), String>;
+    /// Blocks on IO. Returns the errors with which a restart would fail in `cluster`. `tls` is what the server uses now.
+    fn check_file(&self, cluster: &ClusterState, tls: Option<&ServerTls>) -> Result<(), String>;
 }
 
 impl Admin {
@@ -135,10 +135,11 @@ impl Admin {
     }
 
     fn check_commands(&self, changes: &BTreeMap<String, String>) -> Result<(), RpcError> {
-        if !self.node.config.allow_shell_commands {
-            check_no_command(changes)?;
+        check_nothing_hidden(changes)?;
+        if self.node.config.accepts_shell_commands {
+            return Ok(());
         }
-        check_nothing_hidden(changes)
+        check_no_new_command(changes, &self.node.control.state().get().state.settings)
     }
 
     /// The changes are applied only to the settings from which `plan` has made them.
@@ -247,12 +248,14 @@ fn changes(request: v1::SetSettingsRequest, server_names: &[&str]) -> Result<BTr
     }
 }
 
-/// A command can still be removed.
-fn check_no_command(changes: &BTreeMap<String, String>) -> Result<(), RpcError> {
-    let command = changes.iter().find(|(name, text)| is_shell_command(name) && !text.trim().is_empty());
-    command.map_or(Ok(()), |(name, _)| {
-        let why =
-            format!("{name} is a shell command, and this server has allow_shell_commands = false; use archive_url");
+/// A command can be removed, or set to what it is.
+fn check_no_new_command(changes: &BTreeMap<String, String>, present: &Settings) -> Result<(), RpcError> {
+    let is_stored = |name: &str, text: &str| Setting::find(name).is_ok_and(|it| it.get(present).trim() == text);
+    let is_new = |name: &str, text: &str| is_shell_command(name) && !text.is_empty() && !is_stored(name, text);
+    changes.iter().find(|(name, text)| is_new(name, text.trim())).map_or(Ok(()), |(name, _)| {
+        let why = format!(
+            "{name} would run as the server's user; use archive_url, or start the servers with allow_shell_commands = true"
+        );
         Err(RpcError::refused(CHANGE, &why))
     })
 }
@@ -413,13 +416,15 @@ mod tests {
     }
 
     #[test]
-    fn a_forbidden_command_cannot_be_set_in_any_spelling_but_can_be_removed() {
+    fn a_new_command_cannot_be_set_in_any_spelling_but_the_stored_one_can_be_kept_or_removed() {
+        let stored = Settings { archive_command: "true".to_owned(), ..Settings::default() };
         let check = |name: &str, text: &str| {
             let request =
                 v1::SetSettingsRequest { settings: [(name.into(), text.into())].into(), ..Default::default() };
-            check_no_command(&changes(request, &[]).unwrap()).map_err(|error| error.reason)
+            check_no_new_command(&changes(request, &[]).unwrap(), &stored).map_err(|error| error.reason)
         };
         assert_eq!(check("Archive-Command", "cp %p /mnt/%f"), Err(Reason::Refused));
+        assert_eq!(check("archive_command", "true"), Ok(()));
         assert_eq!((check("archive_command", ""), check("archive_url", "/mnt")), (Ok(()), Ok(())));
     }
 }

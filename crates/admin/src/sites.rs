@@ -46,15 +46,17 @@ impl Admin {
         Ok(v1::CancelDemotionResponse {})
     }
 
-    pub async fn unfence(&self, caller: &Caller, successor: &str) -> Result<v1::UnfenceResponse, RpcError> {
+    pub async fn unfence(&self, caller: &Caller, request: v1::UnfenceRequest) -> Result<v1::UnfenceResponse, RpcError> {
+        let v1::UnfenceRequest { successor, force } = request;
         let permit = self.authorizer.authorize_by_last_known(caller, UNFENCE)?;
-        let malformed =
-            |_| RpcError::invalid_argument(format!("{} is no system id; give 16 hexadecimal digits", shown(successor)));
+        let malformed = |_| {
+            RpcError::invalid_argument(format!("{} is no system id; give 16 hexadecimal digits", shown(&successor)))
+        };
         let successor = successor.parse().map_err(malformed)?;
-        let before = permit.audited(successor, self.dismiss(successor).await)?;
+        let before = permit.audited(format!("{successor}, force {force}"), self.dismiss(successor, force).await)?;
 
         if before.fences() && self.node.view.with(|view| view.fence == Some(Fence::Demoted)) {
-            let outcome = self.set_demotion(&permit, TargetState::Writable { force: false }).await;
+            let outcome = self.set_demotion(&permit, TargetState::Writable { force }).await;
             let stays = |why| format!("cluster {successor} is dismissed, but this one stays demoted: {why}");
             outcome.map_err(|why| RpcError::new(Reason::Refused, stays(why)))?;
         }
@@ -62,7 +64,7 @@ impl Admin {
     }
 
     /// Returns the kind that the successor had.
-    async fn dismiss(&self, system_id: SystemId) -> Result<SuccessorKind, RpcError> {
+    async fn dismiss(&self, system_id: SystemId, force: bool) -> Result<SuccessorKind, RpcError> {
         let known = &self.node.mesh.lifecycle;
         let before = match known.successors().kind_of(system_id) {
             None => self.kind_in_repository(system_id).await,
@@ -76,6 +78,13 @@ impl Admin {
         if before != SuccessorKind::Dismissed {
             // If the repository is away, the primary does this later.
             timeout(SPREAD_MAX, lifecycle::learn_heirs(&self.node, system_id, before)).await.ok();
+        }
+        // Until the repository knows, a restore takes the end that the cluster has recorded for its last commit.
+        if before.fences() && !force {
+            lifecycle::note_dismissal(&self.node, system_id).await.map_err(|error| {
+                let advice = format!("if you are sure that cluster {system_id} will never run, add --force");
+                RpcError::refused(UNFENCE, &format!("the repository must learn of it first: {error}; {advice}"))
+            })?;
         }
         known.learn([&Successor { system_id, successor_kind: SuccessorKind::Dismissed, source: String::new() }]);
         let unsaved = |error| {

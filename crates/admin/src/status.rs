@@ -304,7 +304,8 @@ fn obstacle(view: &NodeView, confirmed_here: bool) -> Option<(&'static str, Stri
     }
     let sync = &view.cluster.sync;
     if sync.members.len() < usize::try_from(sync.acks).unwrap_or(usize::MAX) {
-        return Some(("too_few_standbys", waiting::too_few_standbys(sync.acks, sync.members.len())));
+        let why = waiting::too_few_standbys(sync.acks, sync.members.len());
+        return Some(("too_few_standbys", waiting::with_way_out(why, &view.cluster)));
     }
     None
 }
@@ -345,14 +346,14 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         prepared: None,
         archive: archive_status(view),
         async_lag: async_lag_status(view),
-        adaptive_timeout: timeout_ms_min(&cluster.settings).map(|shortest_ms| v1::AdaptiveTimeoutStatus {
+        adaptive_timeout: timeout_ms_min(cluster).map(|shortest_ms| v1::AdaptiveTimeoutStatus {
             current: Some(convert::duration_from_millis(timeout_in_effect_ms(cluster, &view.health))),
             shortest: Some(convert::duration_from_millis(shortest_ms)),
             longest: Some(convert::duration_from_millis(cluster.settings.primary_timeout_ms)),
         }),
         task_problems: Vec::new(),
         access_enabled: cluster.access.enabled,
-        lenient_rights: !cluster.access.strict && cluster.is_bootstrapped(),
+        lenient_rights: false,
         security_warnings: Vec::new(),
         sync_problem: unsatisfiable_standby_names(cluster)
             .map_or_else(String::new, |unsatisfied| unsatisfied.to_string()),

@@ -54,9 +54,9 @@ impl Admin {
     /// Fails if the server could not start with its configuration file as it is now.
     async fn check_restart(&self) -> Result<(), RpcError> {
         let server = Arc::clone(&self.server);
-        let access = self.authorizer.applied.with(|applied| Arc::clone(&applied.state.access));
+        let applied = self.authorizer.applied.get();
         let dialer = self.node.machine.dialer.clone();
-        run_blocking(move || server.check_file(&access, dialer.tls())).await.map_err(|errors| {
+        run_blocking(move || server.check_file(&applied.state, dialer.tls())).await.map_err(|errors| {
             let why = format!("the server would not start again or serve clients: {}", without_credentials(&errors));
             RpcError::refused("a restart", &why)
         })

@@ -47,7 +47,7 @@ impl Subscriptions {
         self.authorizer.authorize(caller, OPERATION, Need::Monitor)?;
         let catalog = self.primary(OPERATION)?.catalog().get();
         let all_keys = [KeyUse::Scan { start: b"", end: None }];
-        let shows_keys = access::check(&self.node.view.get().cluster.access, caller, Need::Keys(&all_keys)).is_ok();
+        let shows_keys = access::check(self.node.view.get().access(), caller, Need::Keys(&all_keys)).is_ok();
         let mut subscriptions = Vec::with_capacity(catalog.subscriptions.len());
         for (name, subscription) in &catalog.subscriptions {
             subscriptions.extend(self.describe(name, subscription, shows_keys).await?);

@@ -9,6 +9,7 @@
 //! | `plan` | collects the writes to the selected keys |
 //! | `key_history` | decides from those how far a key goes back |
 //! | `whole` | finds the commits that can go back with all their keys |
+//! | `split` | finds a commit of which only some keys would go back |
 //! | `old_values` | reads their earlier state from the history, or from a temporary store |
 //! | `sources` | finds the keys for which another cluster may have later work |
 //! | `apply` | passes that state to the sequencer, which checks each key for the time since the plan |
@@ -26,6 +27,7 @@ mod plan;
 mod report;
 mod selection;
 mod sources;
+mod split;
 mod times;
 mod whole;
 
@@ -188,7 +190,7 @@ impl Undos {
     }
 
     fn is_admin(&self, caller: &Caller) -> bool {
-        self.node.view.with(|view| check(&view.cluster.access, caller, Need::Admin).is_ok())
+        self.node.view.with(|view| check(view.access(), caller, Need::Admin).is_ok())
     }
 
     fn begin(

@@ -73,7 +73,7 @@ pub fn missing_protection(security: &v1::NodeSecurity, is_access_enabled: bool) 
     if !serves_users && !security.peer_port_exposed {
         return None;
     }
-    match (security.tls_mode(), serves_users && !is_access_enabled) {
+    match (security.tls_mode(), serves_users && !is_access_enabled && security.only_admin.is_empty()) {
         (v1::TlsMode::Require, false) => None,
         (v1::TlsMode::Require, true) => Some("without users"),
         (v1::TlsMode::Allow | v1::TlsMode::Prefer, false) => Some("without requiring TLS"),

@@ -7,6 +7,9 @@ use std::path::Path;
 
 use understudy_wal::files::{Files, RealFiles};
 
+/// The empty file with which [`close_once`] marks a directory.
+const CLOSED: &str = ".closed";
+
 /// Takes all rights to `path` away from the group and from others. It is no error if that is impossible, because the root of a
 /// volume may belong to another user, and some file systems have no modes.
 pub fn restrict(path: &Path) -> io::Result<()> {
@@ -29,6 +32,19 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
         }
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error),
+    }
+}
+
+/// Takes all rights to `dir` away from others, unless that was done before: releases before 0.4.0 left it open, but an operator may
+/// open it on purpose. Only the owner can do this, and `doctor` reports a directory that stays open.
+pub fn close_once(dir: &Path) {
+    let mark = dir.join(CLOSED);
+    let close = || {
+        fs::set_permissions(dir, Permissions::from_mode(fs::metadata(dir)?.mode() & 0o7770))?;
+        File::create_new(&mark)
+    };
+    if !mark.exists() && close().is_ok() {
+        crate::ownership::inherit(&mark);
     }
 }
 

@@ -152,10 +152,12 @@ impl Succession {
         }
     }
 
-    /// Refuses before the download a replacement that would be refused after it.
+    /// Refuses before the download what would be refused after it.
     pub(crate) async fn check(&mut self) -> Result<(), SuccessionError> {
-        if self.order.intent != Some(Intent::Replace) {
-            return Ok(());
+        match self.order.intent {
+            None => return Err(SuccessionError::Refused(self.order.method.missing_intent())),
+            Some(Intent::Copy) => return Ok(()),
+            Some(Intent::Replace) => {}
         }
         let gathered = gather(&self.inquiry(None)).await;
         if gathered.has_claim {
@@ -168,13 +170,13 @@ impl Succession {
     pub(crate) async fn preview(&self, cluster: &NewCluster) -> Vec<String> {
         let cluster = NewCluster { system_id: SystemId::default(), ..cluster.clone() };
         let GatheredEvidence { findings, system_id, original_url, .. } = gather(&self.inquiry(Some(&cluster))).await;
-        let automatic = Order { method: RestoreMethod::RestoreFrom, accepts_loss: false, ..self.order };
+        let order = Order { intent: self.order.intent.or(Some(Intent::Copy)), ..self.order };
+        let automatic = Order { method: RestoreMethod::RestoreFrom, accepts_loss: false, ..order };
         let stops_servers = judge(automatic, findings.clone()).is_err();
 
-        let (successor_kind, mut warnings) =
-            judge(self.order, findings).unwrap_or_else(|why| (None, vec![why.to_string()]));
+        let (successor_kind, mut warnings) = judge(order, findings).unwrap_or_else(|why| (None, vec![why.to_string()]));
         if stops_servers {
-            let advice = "stop the cluster that runs now, and leave out restore_intent";
+            let advice = "stop the cluster that runs now, and set restore_allow_data_loss";
             warnings
                 .push(format!("restore_from would refuse this with restore_intent=replace; to go on there, {advice}"));
         }

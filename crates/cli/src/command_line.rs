@@ -164,6 +164,9 @@ pub enum Command {
     Unfence {
         /// The system id of the other cluster, which status and doctor name
         successor: SystemId,
+        /// Lift the fence although the repository cannot be told
+        #[arg(long)]
+        force: bool,
     },
     /// Show, change or check settings
     Config(ConfigArgs),

@@ -119,7 +119,7 @@ async fn run(cli: Cli, printer: Printer, timeout: &Timeout) -> anyhow::Result<Re
         Command::Promote(args) => promote::run(&connect().await?, printer, deadline, args).await,
         Command::Demote(args) => demote::run(&connect().await?, args).await,
         Command::Fence(args) => demote::fence(args).await,
-        Command::Unfence { successor } => demote::unfence(&connect().await?, successor).await,
+        Command::Unfence { successor, force } => demote::unfence(&connect().await?, successor, force).await,
         Command::Config(args) => config::run(args.command, printer, connect).await,
         Command::Apply(args) => cluster::apply::run(&cli.global, args).await,
         Command::History => with_warnings(connect().await?, printer, history::run).await,

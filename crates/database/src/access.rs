@@ -26,7 +26,7 @@ use understudy_store::{KeyRange, KeySet};
 use understudy_types::WatchExt;
 
 pub use self::logins::{Identity, Logins};
-pub use self::passwords::{Passwords, hash_password, origin};
+pub use self::passwords::{Passwords, hash_password, origin, token_key_of};
 use crate::activity::note_read;
 use crate::quotas::{Quota, Quotas};
 
@@ -81,7 +81,7 @@ impl Guard {
 
     /// Changes whenever the users, roles or host rules do.
     pub fn access_revision(&self) -> u64 {
-        self.view.with(|view| view.cluster.access.revision)
+        self.view.with(|view| view.access().revision)
     }
 
     /// Admits a request that has `bytes` of keys and values.
@@ -109,7 +109,7 @@ impl Guard {
     pub fn unreadable(&self, caller: &Caller, operation: &str) -> Result<KeySet, RpcError> {
         let view = self.view.get();
         let user = user_in(&view, caller, operation, Need::User, RequestTarget::Primary)?;
-        Ok(user.map_or(KeySet::EMPTY, |(_, user)| key_set(view.cluster.access.unreadable(user))))
+        Ok(user.map_or(KeySet::EMPTY, |(_, user)| key_set(view.access().unreadable(user))))
     }
 
     /// For the calls that the consumer of a slot repeats all the time, which must not flood the audit log.
@@ -118,7 +118,7 @@ impl Guard {
         if matches!(caller, Caller::Client(_)) && !view.knows_users() {
             return Err(view.refusal(operation));
         }
-        let user = check(&view.cluster.access, caller, Need::Replication);
+        let user = check(view.access(), caller, Need::Replication);
         let user = user.map_err(|denied| view.refuse(caller, operation, &denied))?;
         if user.is_some() {
             audit::repeated_admission(caller, operation);
@@ -239,7 +239,7 @@ impl Reader {
     /// Waits until the caller may read more bytes, and returns the present limits.
     pub async fn pace(&self) -> Option<Quota> {
         let Caller::Client(credentials) = &self.caller else { return None };
-        let access = self.guard.view.with(|view| Arc::clone(&view.cluster.access));
+        let access = self.guard.view.with(|view| Arc::clone(view.access()));
         let quota = self.guard.quotas.of(access.users.get_key_value(credentials.name()?).filter(|_| access.enabled))?;
         while let Some(wait) = quota.bytes_wait().filter(|wait| !wait.is_zero()) {
             tokio::time::sleep(wait).await;

@@ -28,7 +28,7 @@ impl pb::cluster_server::Cluster for ClusterService {
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         let (call, view) = (Call::of(&request)?, self.backend.database().view());
         view.check_knows_users("the list of members").map_err(translate)?;
-        let is_user = access::check(&view.cluster.access, &call.caller, Need::User).is_ok();
+        let is_user = access::check(view.access(), &call.caller, Need::User).is_ok();
         let scheme = self.own_url.split_once(':').map_or("http", |(scheme, _)| scheme);
         let members = view.cluster.members.iter().map(|(id, member)| {
             let url = if *id == view.me { &self.own_url } else { &member.tags.etcd_url };

@@ -97,7 +97,7 @@ impl Metrics {
         let basic = monitors::basic(request);
         from.login = given.filter(|_| !is_foreign).map(|token| self.logins.use_etcd_token(&view, token));
         if (is_foreign && basic.is_none()) || !request.headers().contains_key(AUTHORIZATION) {
-            return Ok(access::check(&view.cluster.access, &Caller::Client(from), Need::Monitor).is_ok());
+            return Ok(access::check(view.access(), &Caller::Client(from), Need::Monitor).is_ok());
         }
 
         // A view holds the engine, which a seed may have to replace while the password is checked.

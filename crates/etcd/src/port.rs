@@ -129,7 +129,7 @@ impl EtcdPort {
         }
         request.headers_mut().remove(TOKEN);
         request.headers_mut().remove(AUTHORIZATION);
-        note_caller(&view.cluster.access, &credentials);
+        note_caller(view.access(), &credentials);
         Ok(Caller::Client(credentials))
     }
 }
@@ -143,7 +143,7 @@ pub(crate) fn token_of<B>(request: &Request<B>) -> Option<&str> {
 
 /// The called method makes the full check. After the errors for a missing or an invalid token, clients log in again.
 fn check_user(view: &NodeView, caller: &Caller, method: &Method) -> Result<(), Status> {
-    let Err(denied) = access::check(&view.cluster.access, caller, Need::User) else { return Ok(()) };
+    let Err(denied) = access::check(view.access(), caller, Need::User) else { return Ok(()) };
     let refusal = view.refuse(caller, &format!("the call {}", &method.path[1..]), &denied);
     Err(match denied {
         AccessDenial::Anonymous => EtcdError::UserEmpty.into(),

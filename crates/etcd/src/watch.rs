@@ -231,20 +231,26 @@ impl Session {
         let (events, watcher) = self.group.take(id).await;
         let last = events.iter().flatten().next_back().map(Event::position).unwrap_or_default();
         let revisions = revisions_at(&self.backend, &self.call, last).await?;
+        let mut answers = Vec::new();
         let ended = match events {
             Ok(_) if watcher.base != revisions.base() => {
                 WatchResponse { compact_revision: revisions.floor(), ..self.canceled(id) }
             }
-            Ok(events) => {
-                let Some((revision, events)) = watcher.translate(&revisions, events) else { return Ok(Vec::new()) };
-                self.instruments.watch_changes.add(events.len() as u64);
-                let header = Some(self.backend.header_at(revision));
-                return Ok(watcher.fragments(WatchResponse { header, watch_id: id, events, ..Default::default() }));
+            Ok(mut events) => {
+                let incomplete = watcher.cut_incomplete(&revisions, &mut events);
+                if let Some((revision, events)) = watcher.translate(&revisions, events) {
+                    self.instruments.watch_changes.add(events.len() as u64);
+                    let header = Some(self.backend.header_at(revision));
+                    answers = watcher.fragments(WatchResponse { header, watch_id: id, events, ..Default::default() });
+                }
+                let Some(revision) = incomplete else { return Ok(answers) };
+                WatchResponse { compact_revision: revision + 1, ..self.canceled(id) }
             }
             Err(error) => self.failure(id, &revisions, error)?,
         };
         self.remove(id);
-        Ok(vec![ended])
+        answers.push(ended);
+        Ok(answers)
     }
 
     /// The last answer of a watch that has failed. If the client can go on at another node or after a new login, the stream ends

@@ -30,7 +30,7 @@ pub async fn authorize(
     basic: Option<(String, Zeroizing<String>)>,
 ) -> Result<(), RpcError> {
     let mut from = from.ok_or_else(|| RpcError::internal("the caller of the request was not determined"))?;
-    let access = Arc::clone(&logins.view().cluster.access);
+    let access = Arc::clone(logins.view().access());
     if let Some((user, password)) = basic.filter(|_| access.enabled) {
         from.claimed = user.parse().ok();
         // A certificate or the method `trust` needs no password.

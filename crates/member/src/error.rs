@@ -9,7 +9,7 @@ use understudy_types::OldRelease;
 use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
 
 use crate::directory::identity::{DataDirError, SALVAGE};
-use crate::exposure::OpenPeerPort;
+use crate::exposure::Unprotected;
 
 /// Why a node did not start, or ended by itself.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +60,7 @@ pub enum NodeError {
     )]
     Vanished { what: String },
     #[error(transparent)]
-    OpenPeerPort(#[from] OpenPeerPort),
+    Unprotected(#[from] Unprotected),
     #[error(transparent)]
     OldRelease(#[from] OldRelease),
     /// A member of the cluster refused this node.

@@ -20,7 +20,7 @@ pub(crate) fn own(
     engine: Option<&Engine>,
     receiver: Option<v1::ReceiverStatus>,
 ) -> Vec<u8> {
-    let security = node.config.exposure.security(&node.machine.dialer, &cluster.access);
+    let security = node.config.exposure.security(node.machine.dialer.tls(), cluster, &node.view.get());
     let delayed = engine.filter(|_| cluster.is_delayed(node.me.node_id));
     let data_age = delayed.map(|engine| convert::duration_message(engine.delayed_data_age()));
     let backups = node.upstream.backups().into_iter().map(running_backup).collect();

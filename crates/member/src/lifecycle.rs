@@ -20,7 +20,7 @@ use understudy_types::{SystemId, WatchExt, WatchReceiverExt, run_blocking};
 use understudy_wal::files::Files;
 use understudy_wal::small_file::{self, FileState};
 
-pub use self::repository::learn_heirs;
+pub use self::repository::{learn_heirs, note_dismissal};
 use crate::node::NodeHandles;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -89,12 +89,14 @@ pub struct NodeConfig {
     pub segment_size: SegmentSize,
     /// Of a new cluster.
     pub settings: Settings,
-    /// Of a new cluster, and of this node until it has a cluster.
+    /// Of a new cluster, and of this node until it has a cluster with users.
     pub initial_admin: Option<InitialAdmin>,
     /// What the node becomes when it joins.
     pub kind: MemberKind,
     /// Whether this node runs the shell commands that settings give.
     pub allow_shell_commands: bool,
+    /// Whether a call may give a new shell command or password file.
+    pub accepts_shell_commands: bool,
     /// Free space that is kept for recovery, in bytes; `None` for what suits the disk.
     pub disk_reserve: Option<u64>,
     pub memory: MemoryPlan,
@@ -245,6 +247,7 @@ impl Node {
             leadership: control.leadership().get(),
             recovery: recovery_state,
             has_lost_users: has_lost_raft,
+            gate: config.exposure.gate(config.initial_admin.as_ref()),
             archive_key_file: config.archive_key_file.clone(),
             ..NodeView::starting(me.node_id)
         };
@@ -327,8 +330,7 @@ impl Node {
         let dir = &node.config.data_dir;
         let _watching =
             node.paths.add([dir.clone(), dir.join(LOCK), raft_parent(&node.config, loss.as_ref()).join(RAFT)]);
-        let stored = node.control.state().with(|applied| applied.state.clone());
-        let exposed = node.config.exposure.guard(&node.machine.dialer, &stored, node.view.subscribe());
+        let exposed = node.config.exposure.guard(node.view.subscribe());
         let running = async {
             match node.stop.run_until_cancelled(admission::admit(node, loss, events)).await.transpose()? {
                 None => return Ok(ExitReason::Stopped),

@@ -12,7 +12,7 @@ use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_backup::succession::Claim;
 use understudy_engine::Engine;
 use understudy_raft::Leadership;
-use understudy_rules::access::{self, AccessDenial, Caller, Credentials, Name, Need, User};
+use understudy_rules::access::{self, Access, AccessDenial, Caller, Credentials, Name, Need, User};
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{FetchOrder, NodeReport};
 use understudy_rules::health::settled;
@@ -59,6 +59,9 @@ pub struct NodeView {
     pub recovery: Option<RecoveryState>,
     /// The Raft log was lost, so access control only seems to be off.
     pub has_lost_users: bool,
+    /// Who gets in while the cluster is open, if that is not everybody; see [`crate::exposure`]. It ends when the node has seen
+    /// access control on.
+    pub gate: Option<Arc<Access>>,
     /// What this node showed before its restart, as long as it shows less.
     pub shown_before: Option<Position>,
     /// The engine is fenced before this is set.
@@ -116,7 +119,7 @@ pub async fn until_denied(
 ) -> RpcError {
     let mut checked = None;
     loop {
-        let access = Arc::clone(&view.get_and_update().cluster.access);
+        let access = Arc::clone(view.get_and_update().access());
         if checked.replace(access.revision) != Some(access.revision)
             && let Err(denied) = access::check(&access, caller, need)
         {
@@ -169,8 +172,29 @@ impl NodeView {
             waiting_for: Some("the node is starting".to_owned()),
             recovery: None,
             has_lost_users: false,
+            gate: None,
             shown_before: None,
             fence: None,
+        }
+    }
+
+    /// The users by which this node checks its callers.
+    pub fn access(&self) -> &Arc<Access> {
+        let stored = &self.cluster.access;
+        // A gate without users would make a node that is not ready yet look as if it refused its callers.
+        let applies = |gate: &&Arc<Access>| !stored.enabled && (self.knows_users() || !gate.users.is_empty());
+        self.gate.as_ref().filter(applies).unwrap_or(stored)
+    }
+
+    /// The initial admin, if this node admits only that user because its cluster is open.
+    pub fn only_admin(&self) -> Option<&Name> {
+        self.gate.as_ref().filter(|_| !self.cluster.access.enabled)?.users.keys().next()
+    }
+
+    /// Call this after a change of the users in this view.
+    pub(crate) fn lift_gate(&mut self) {
+        if self.knows_users() && self.cluster.access.enabled {
+            self.gate = None;
         }
     }
 
@@ -203,8 +227,8 @@ impl NodeView {
                        check their disks, or stop all nodes and run understudy recover --replace on one";
             return Err(RpcError::not_ready(operation, why));
         }
-        let user = access::check(&self.cluster.access, caller, need)
-            .map_err(|denied| self.refuse(caller, operation, &denied))?;
+        let user =
+            access::check(self.access(), caller, need).map_err(|denied| self.refuse(caller, operation, &denied))?;
         if user.is_some() && matches!(need, Need::Admin | Need::Replication) {
             audit::admission(caller, operation);
         }
@@ -214,7 +238,7 @@ impl NodeView {
     /// Logs a refusal, and returns its error.
     pub fn refuse(&self, caller: &Caller, operation: &str, denied: &AccessDenial) -> RpcError {
         if let Caller::Client(Credentials { login: Some(Ok(login)), .. }) = caller
-            && login.password_epoch > self.cluster.access.revision
+            && login.password_epoch > self.access().revision
         {
             return RpcError::not_ready(operation, "it has not applied the last changes of the users yet");
         }

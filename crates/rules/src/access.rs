@@ -41,7 +41,7 @@ pub struct Access {
     pub revision: u64,
     /// While it is off, everybody may do everything.
     pub enabled: bool,
-    /// Whether the checks of INV-RIGHTS apply that would break programs of a cluster from before version 9.
+    /// Stored format. Only members of 0.6.0 go by it; the checks of INV-RIGHTS always apply.
     #[serde(default, skip_serializing_if = "is_default")]
     pub strict: bool,
     pub users: BTreeMap<Name, User>,
@@ -150,7 +150,7 @@ impl Access {
         self.enabled && levels.any(|level| matches!(level, DurabilityLevel::Off | DurabilityLevel::Local))
     }
 
-    /// The keys that `user` may not read through a lease, in ascending order. There are none without strict rights.
+    /// The keys that `user` may not read through a lease, in ascending order.
     pub fn unreadable(&self, user: &User) -> Vec<Range> {
         self.withheld(user, BuiltIn::reads_all_keys, |role| &role.read)
     }
@@ -161,7 +161,7 @@ impl Access {
     }
 
     fn withheld(&self, user: &User, grants_all: fn(BuiltIn) -> bool, granted: fn(&Role) -> &Ranges) -> Vec<Range> {
-        if !self.strict || BuiltIn::ALL.into_iter().any(|role| grants_all(role) && user.has(role)) {
+        if BuiltIn::ALL.into_iter().any(|role| grants_all(role) && user.has(role)) {
             return Vec::new();
         }
         ranges::gaps(user.roles.iter().filter_map(|role| self.roles.get(role)).map(granted))

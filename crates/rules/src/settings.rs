@@ -23,7 +23,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use understudy_types::keyword::spells;
-use understudy_types::{DurabilityLevel, SyncMode};
 
 pub use self::error::SettingError;
 pub use self::foreign::{counterpart, counterparts, instead_of};
@@ -75,12 +74,6 @@ impl LinearizableReads {
 const REQUEST_ID_RETENTION_MIN_MS: u64 = 10 * 60 * 1_000;
 
 impl Settings {
-    /// Whether a failover may lose commits that are acknowledged at the default level.
-    pub fn may_lose_commits(&self) -> bool {
-        self.sync_mode == SyncMode::Async
-            || matches!(self.default_durability, DurabilityLevel::Off | DurabilityLevel::Local)
-    }
-
     /// How long nodes keep request ids, in milliseconds. This is longer than `request_id_retention` if clients need it. A
     /// higher minimum of the setting would not do: nodes apply old Raft commands again, and must accept what they accepted
     /// before.

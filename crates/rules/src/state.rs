@@ -32,8 +32,8 @@ pub use crate::state::pinned_key::PinnedKey;
 use crate::state::rewind::Rewind;
 use serde::{Deserialize, Serialize};
 use understudy_types::{
-    ClusterVersion, Generation, Incarnation, Lsn, NodeId, NodeName, SegmentSize, SyncMode, SystemId, TimelineHistory,
-    TimelineHistoryError, TimelineId, TimelineSwitch,
+    ClusterVersion, DurabilityLevel, Generation, Incarnation, Lsn, NodeId, NodeName, SegmentSize, SyncMode, SystemId,
+    TimelineHistory, TimelineHistoryError, TimelineId, TimelineSwitch,
 };
 
 /// The state that results from applying the Raft log. It is the same on every node.
@@ -167,6 +167,11 @@ impl Member {
     pub fn can_be_promoted(&self) -> bool {
         self.kind.is_relied_on() && self.tags.failover_priority > 0
     }
+
+    /// Whether its configuration lets commits wait for the member.
+    pub fn may_be_sync_standby(&self) -> bool {
+        self.kind.is_relied_on() && !self.tags.no_sync
+    }
 }
 
 /// A promotion.
@@ -236,7 +241,7 @@ pub struct ScheduledSwitchover {
 /// The standbys that must flush a commit before it is acknowledged at level `on`. They may therefore be promoted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SyncList {
-    /// The value of `sync_mode` when the list was made.
+    /// The value of `sync_mode` when the list was made, except that a list with fewer members than `acks` is always `required`.
     pub mode: SyncMode,
     /// The sync standbys, without the primary.
     pub members: BTreeSet<NodeId>,
@@ -359,6 +364,13 @@ impl ClusterState {
     /// Whether the cluster could go on with the data of a member other than `node`.
     pub fn has_other_copy(&self, node: NodeId) -> bool {
         self.members.iter().any(|(id, member)| *id != node && member.kind.is_relied_on())
+    }
+
+    /// Whether a failover may lose commits that were acknowledged at the default level, of the cluster or of a user.
+    pub fn may_lose_commits(&self) -> bool {
+        [self.settings.sync_mode, self.sync.mode].contains(&SyncMode::Async)
+            || matches!(self.settings.default_durability, DurabilityLevel::Off | DurabilityLevel::Local)
+            || self.access.has_local_default()
     }
 
     /// Nodes must not act for any timeline below this one: the timeline of the election, or else the current one.

@@ -29,6 +29,20 @@ pub enum RestoreMethod {
     Recover,
 }
 
+impl RestoreMethod {
+    /// The refusal of an order without an [`Intent`].
+    pub fn missing_intent(self) -> String {
+        let (replace, copy) = match self {
+            Self::RestoreFrom => ("restore_intent=replace", "restore_intent=copy"),
+            Self::Restore | Self::Promote | Self::Recover => ("--replace", "--copy"),
+        };
+        format!(
+            "say what the new cluster is for: {replace} to fence the old cluster and take its place, or {copy} for a drill, \
+             which does not affect it"
+        )
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
     /// The new cluster never affects the old one or its repository.
@@ -54,6 +68,7 @@ impl Intent {
 #[derive(Debug, Clone, Copy)]
 pub struct Order {
     pub method: RestoreMethod,
+    /// Only the promotion of a standby that has all commits of a demoted cluster needs none.
     pub intent: Option<Intent>,
     pub accepts_loss: bool,
     /// The operator has chosen where the data ends, so later commits are not wanted.
@@ -157,12 +172,11 @@ impl Order {
             Kind::MajorityAnswers => return self.intent != Some(Intent::Copy),
             Kind::MajorityListens => self.intent != Some(Intent::Copy),
             Kind::Unreplayed | Kind::Unfinished => true,
-            // The setting may have been left in place since the last disaster.
-            Kind::Replaced | Kind::Unreadable if self.method == RestoreMethod::RestoreFrom => {
-                self.intent == Some(Intent::Replace)
+            // The setting may have been left in place since the last disaster, and a server repeats its restore automatically,
+            // whereas a repeated command is a new order.
+            Kind::Replaced | Kind::Unreadable | Kind::Dismissed if self.method == RestoreMethod::RestoreFrom => {
+                self.intent != Some(Intent::Copy)
             }
-            // A server repeats its restore automatically, whereas a repeated command is a new order.
-            Kind::Dismissed => self.method == RestoreMethod::RestoreFrom && self.intent == Some(Intent::Replace),
             // A recovery uses its survivor up, and would make a second primary.
             Kind::Replaced | Kind::Claimed | Kind::Unreadable | Kind::Guess
                 if self.method == RestoreMethod::Recover =>
@@ -173,7 +187,7 @@ impl Order {
             Kind::Replaced | Kind::Claimed | Kind::Outdated | Kind::Unreadable | Kind::Guess => {
                 self.method == RestoreMethod::Promote && self.takes_over()
             }
-            Kind::Revocable | Kind::LastSeen | Kind::Notice => false,
+            Kind::Dismissed | Kind::Revocable | Kind::LastSeen | Kind::Notice => false,
         };
         needs_consent && !self.accepts_loss
     }
@@ -205,6 +219,11 @@ pub fn decide(order: Order, evidence: Evidence) -> Verdict {
         findings.insert(0, (Kind::Unfinished, why.to_owned()));
     }
 
+    let is_complete =
+        has_ended && findings.iter().all(|(kind, _)| matches!(kind, Kind::Notice | Kind::Dismissed | Kind::Unreplayed));
+    if order.intent.is_none() && !is_complete && !waits {
+        return Verdict::Refuse(order.method.missing_intent());
+    }
     if findings.iter().any(|(kind, _)| order.stops_at(*kind) && !(waits && is_guess(*kind))) {
         return Verdict::Refuse(refusal(order, has_ended, findings));
     }
@@ -215,22 +234,11 @@ pub fn decide(order: Order, evidence: Evidence) -> Verdict {
         return Verdict::Ask;
     }
 
-    if order.intent.is_none() {
-        let flags = match order.method {
-            RestoreMethod::RestoreFrom => "restore_intent=copy nor restore_intent=replace",
-            RestoreMethod::Restore | RestoreMethod::Promote | RestoreMethod::Recover => "--copy nor --replace",
-        };
-        let advice = "give the first for a drill, and the second to keep the old cluster out";
-        findings.push((Kind::Notice, format!("neither {flags} was given; {advice}")));
-    }
-    let is_complete =
-        has_ended && findings.iter().all(|(kind, _)| matches!(kind, Kind::Notice | Kind::Dismissed | Kind::Unreplayed));
     let successor_kind = match (order.method, order.intent) {
-        (_, Some(Intent::Copy)) | (RestoreMethod::Restore | RestoreMethod::RestoreFrom, None) => None,
+        (_, Some(Intent::Copy)) => None,
         // Nobody has named the repository, and the disk may be a copy. The old members are fenced at the survivor's address.
         (RestoreMethod::Recover, _) => Some(SuccessorKind::Promoted),
-        (RestoreMethod::Promote, None) if !is_complete => Some(SuccessorKind::Promoted),
-        (RestoreMethod::Promote, None) | (_, Some(Intent::Replace)) => Some(SuccessorKind::Replaces),
+        (_, Some(Intent::Replace) | None) => Some(SuccessorKind::Replaces),
     };
     Verdict::GoOn { successor_kind, is_complete, warnings: findings }
 }
@@ -246,7 +254,7 @@ fn refusal(order: Order, has_ended: bool, mut findings: Vec<(Kind, String)>) -> 
         return reasons;
     }
     let consent = if order.method == RestoreMethod::RestoreFrom {
-        "without fencing the old cluster or waiting for its last commits, remove restore_intent"
+        "even without the last commits of the old cluster, set restore_allow_data_loss"
     } else if order.takes_over() && !has_ended {
         "even without the last commits of the old cluster, add --allow-data-loss"
     } else {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `names` | the parser for `synchronous_standby_names` (PostgreSQL's syntax) |
 //! | `named` | whether the members can satisfy this setting at all |
+//! | `need` | the standbys without which commits wait |
 //! | `rule` | the safe LSN that results from a list and the acknowledgements |
 //! | `wanted` | the list that results from the setting, the mode and the connected standbys |
 //! | `applied` | the relevant part of the applied cluster state |
@@ -24,6 +25,7 @@ mod lag;
 mod manager;
 mod named;
 mod names;
+mod need;
 mod rule;
 mod standbys;
 mod status;
@@ -34,11 +36,12 @@ pub use lag::{Lag, LagTracker};
 pub use manager::SyncManager;
 pub use named::{UnsatisfiedNames, unsatisfiable_standby_names};
 pub use names::{StandbyNames, StandbyNamesError, SyncMethod};
+pub use need::StandbysNeeded;
 pub use rule::{SyncRule, holds, safe_lsn};
 pub use standbys::{AckPosition, ConnectionId, Report};
 pub use status::{StandbySync, SyncState, SyncStatus, SyncWait};
 pub use waiting::{TooFewConnected, WaitsFor};
-pub(crate) use wanted::{SyncCandidate, wanted_list};
+pub(crate) use wanted::{SyncCandidate, list_of, wanted_list};
 
 #[cfg(test)]
 mod manager_tests;

@@ -233,7 +233,7 @@ impl ServerConfig {
             [("restore_command", &self.restore_command), ("archive_cleanup_command", &self.archive_cleanup_command)];
         match commands.into_iter().find(|(_, command)| command.is_some()) {
             Some((name, _)) if self.standby_of.is_none() => Err(ConfigError::Alone { name, needs: "standby_of" }),
-            Some((name, _)) if !self.allow_shell_commands => Err(ConfigError::CommandForbidden { name }),
+            Some((name, _)) if self.allow_shell_commands == Some(false) => Err(ConfigError::CommandForbidden { name }),
             Some(_) | None => Ok(()),
         }
     }

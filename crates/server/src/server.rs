@@ -169,7 +169,7 @@ impl Server {
             client_port: is_exposed(&*ports.clients) || ports.etcd.as_deref().is_some_and(is_exposed),
             peer_port: is_exposed(&*ports.peers),
             http_port: http.as_deref().is_some_and(is_exposed),
-            allow_open_peer_port: config.allow_open_peer_port,
+            ..config.exposure()
         };
         let http = http.map(|listener| HttpPort::new(listener, tls.clone()));
         let node_config = node_config(&config, files, exposure);
@@ -302,7 +302,8 @@ fn node_config(config: &ServerConfig, files: FilePlan, exposure: Exposure) -> No
         // It depends on the data directory.
         initial_admin: None,
         kind: MemberKind::from_flags(config.witness, config.non_voter),
-        allow_shell_commands: config.allow_shell_commands,
+        allow_shell_commands: config.allow_shell_commands != Some(false),
+        accepts_shell_commands: config.allow_shell_commands == Some(true),
         disk_reserve: config.disk_reserve,
         memory: MemoryPlan::new(config.memory),
         store_files_max: files.store_files,

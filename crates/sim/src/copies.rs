@@ -63,6 +63,18 @@ impl Copies {
     }
 
     fn satisfies(&self, state: &ClusterState, commit: Position) -> bool {
+        // A cluster with the default rule and three members that hold data has every commit on two disks.
+        let settings = &state.settings;
+        let holders =
+            state.members.iter().filter(|(node, it)| it.may_be_sync_standby() && state.leaving != Some(**node));
+        let is_default = settings.sync_mode == SyncMode::Preferred && !settings.synchronous_standby_names.is_empty();
+        if is_default
+            && holders.count() >= 3
+            && state.members.keys().filter(|node| self.has(**node, commit)).count() < 2
+        {
+            return false;
+        }
+
         let needs_standby = state.sync.mode == SyncMode::Required;
         let needed = state.sync.acks.max(needs_standby.into());
         let standbys = state.sync.members.iter().filter(|node| self.has(**node, commit)).count();

@@ -130,6 +130,7 @@ impl World {
                 // All nodes share the memory of the machine.
                 ("disk_reserve".to_owned(), "4MiB".to_owned()),
                 ("memory".to_owned(), "1GiB".to_owned()),
+                ("allow_open".to_owned(), "true".to_owned()),
                 ("name".to_owned(), name.clone()),
                 ("data_dir".to_owned(), dir.join(&name).display().to_string()),
                 ("listen".to_owned(), format!("{address}:{CLIENT_PORT}")),

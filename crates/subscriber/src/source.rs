@@ -67,9 +67,26 @@ fn quoted(text: &str) -> String {
     one_line(&shown(text))
 }
 
+/// Refuses a `connection` from a call with which the server would send a file to an address that has not got it before. `stored`
+/// is that of the subscription, if it exists.
+pub fn check_given(connection: &Connection, stored: Option<&Connection>, node: &NodeConfig) -> Result<(), RpcError> {
+    let is_known = stored.is_some_and(|stored| {
+        stored.password_file == connection.password_file
+            && connection.endpoints.iter().all(|endpoint| stored.endpoints.contains(endpoint))
+    });
+    if connection.password_file.is_empty() || is_known || node.accepts_shell_commands {
+        return Ok(());
+    }
+    let message = format!(
+        "{} sends no file to a new source; use a client certificate (--from-tls-cert), or start the servers with \
+         allow_shell_commands = true",
+        node.name
+    );
+    Err(RpcError::new(Reason::Refused, message))
+}
+
 /// Reads the files. The client opens its connections with the first call.
 pub async fn connect(connection: &Connection, node: &NodeConfig) -> Result<Client, RpcError> {
-    // An admin could otherwise have the server send one of its files to any address.
     if !node.allow_shell_commands && !connection.password_file.is_empty() {
         let message = format!(
             "{} has allow_shell_commands = false, so it reads no password file; use a client certificate (--from-tls-cert)",

@@ -113,6 +113,11 @@ pub fn grpcurl() -> Result<Option<PathBuf>> {
     from_conda_forge(&tools_dir(), "grpcurl", &["grpcurl"])
 }
 
+/// Installs Compose, of which Debian 12 has a version that is too old. Returns its path, or `None` without micromamba.
+pub fn compose() -> Result<Option<PathBuf>> {
+    from_conda_forge(&tools_dir(), "docker-compose", &["docker-compose=2.40"])
+}
+
 /// Installs MinIO, for the tests of repositories. Returns its path, or `None` without micromamba.
 pub fn minio() -> Result<Option<PathBuf>> {
     from_conda_forge(&tools_dir(), "minio", &["minio-server"])

@@ -79,6 +79,15 @@ labels:
 {{ include "understudy.publicSecret" . | default (include "understudy.memberSecret" .) }}
 {{- end }}
 
+{{/* The same for others than the chart's pods. If the chart makes the CA, this Secret has no key that opens anything. */}}
+{{- define "understudy.clientCaSecret" -}}
+{{- if or (include "understudy.publicSecret" .) (eq .Values.tls.source "secret") }}
+{{- include "understudy.trustSecret" . }}
+{{- else }}
+{{- include "understudy.name" . }}-trust
+{{- end }}
+{{- end }}
+
 {{- define "understudy.adminSecret" -}}
 {{ (include "understudy.users" . | fromYaml).admin.secret }}
 {{- end }}

@@ -45,6 +45,18 @@ spec:
   commonName: {{ include "understudy.name" . }} member
   usages: [digital signature, server auth, client auth]
   {{- include "understudy.certificateSpec" . | nindent 2 }}
+---
+# cert-manager hands out ca.crt only beside a certificate. No server or client accepts this one, because it is not for TLS.
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  {{- include "understudy.metadata" (list . "-trust") | nindent 2 }}
+spec:
+  secretName: {{ include "understudy.name" . }}-trust
+  issuerRef: {name: {{ include "understudy.name" . }}-members}
+  commonName: {{ include "understudy.name" . }} trust
+  usages: [digital signature, timestamping]
+  privateKey: {algorithm: ECDSA, size: 256}
 {{- end }}
 
 {{- if .Values.tls.publicIssuerRef }}

@@ -44,4 +44,11 @@ metadata:
 type: kubernetes.io/tls
 data:
   {{- toYaml $files | nindent 2 }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "understudy.metadata" (list . "-trust") | nindent 2 }}
+data:
+  ca.crt: {{ b64enc $ca.Cert }}
 {{- end }}

@@ -43,8 +43,18 @@
 {{- fail "certificates need tls.enabled=true" }}
 {{- end }}
 
-{{- if and (or .restore.systemId .restore.toTime .restore.toName) (not .restore.url) }}
+{{- if and (or .restore.systemId .restore.toTime .restore.toName .restore.intent .restore.allowDataLoss) (not .restore.url) }}
 {{- fail "a restore needs restore.url" }}
+{{- end }}
+{{- if and .restore.intent (.serverSettings).restore_intent }}
+{{- fail "remove restore_intent from serverSettings, because restore.intent is set" }}
+{{- end }}
+{{- $intent := .restore.intent | default (.serverSettings).restore_intent }}
+{{- if and $.Release.IsInstall .restore.url (not $intent) }}
+{{- fail "set restore.intent: replace to fence the old cluster and take its place, or copy for a drill, which does not affect it" }}
+{{- end }}
+{{- if and (eq (toString $intent) "replace") (not .backup.url) }}
+{{- fail "a cluster that replaces another one needs backup.url" }}
 {{- end }}
 {{- if and .restore.toTime .restore.toName }}
 {{- fail "set only one of restore.toTime and restore.toName" }}
@@ -71,7 +81,7 @@
 {{- end }}
 
 {{- $perPod := list "name" "advertise" "peer_advertise" "etcd_listen" "memory" "witness" }}
-{{- $creation := list "initial_cluster" "join" "survivor" "standby_of" "restore_from" "system_id" "restore_to_time" "restore_to_name" }}
+{{- $creation := list "initial_cluster" "join" "survivor" "standby_of" "restore_from" "system_id" "restore_to_time" "restore_to_name" "restore_allow_data_loss" }}
 {{- range concat $perPod $creation (include "understudy.fixedSettings" $ | fromYaml | keys) }}
 {{- if hasKey ($.Values.serverSettings | default dict) . }}
 {{- fail (printf "the chart derives %s from other values: remove it from serverSettings" .) }}

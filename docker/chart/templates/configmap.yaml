@@ -13,7 +13,7 @@ data:
     survivor = {{ toJson . }}
     {{- end }}
     {{- with .Values.restore }}
-    {{- range $name, $value := dict "restore_from" .url "system_id" .systemId "restore_to_time" .toTime "restore_to_name" .toName }}
+    {{- range $name, $value := dict "restore_from" .url "system_id" .systemId "restore_to_time" .toTime "restore_to_name" .toName "restore_intent" .intent "restore_allow_data_loss" .allowDataLoss }}
     {{- if $value }}
     {{ $name }} = {{ toJson $value }}
     {{- end }}

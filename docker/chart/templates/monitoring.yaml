@@ -21,7 +21,7 @@ spec:
       tlsConfig:
         serverName: {{ include "understudy.name" . }}.{{ include "understudy.domain" . }}
         ca:
-          secret: {name: {{ include "understudy.trustSecret" . }}, key: ca.crt}
+          secret: {name: {{ include "understudy.clientCaSecret" . }}, key: ca.crt}
       {{- end }}
       {{- if .Values.auth.enabled }}
       {{- $secret := (include "understudy.users" . | fromYaml).prometheus.secret }}

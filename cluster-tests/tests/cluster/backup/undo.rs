@@ -11,6 +11,40 @@ use crate::backup::recovery::understudy;
 const KEYS: usize = 2_500;
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_undo_splits_a_transaction_only_if_the_user_chooses_that() -> Result<()> {
+    let cluster = Cluster::start(&Options { names: vec!["n1".to_owned()], ..Options::default() }).await?;
+    let run = async |line: &str| {
+        let line = format!("--endpoints {} --timeout 60s {line}", cluster.address("n1"));
+        understudy(&line.split(' ').collect::<Vec<_>>()).await
+    };
+    let accounts = async || anyhow::Ok([run("get a").await?, run("get b").await?, run("get c").await?].concat());
+    let commit = async |line: &str| {
+        let said = run(line).await?;
+        said.split_whitespace().find(|word| word.contains('@')).map(str::to_owned).context("no position is printed")
+    };
+    run("txn put a 100 put b 100 put c 100").await?;
+    let mistake = commit("txn incr a -30 incr b 30").await?;
+    let later = commit("txn incr b -10 incr c 10").await?;
+
+    let refusal = run(&format!("undo {mistake} --apply")).await.err().context("the commit was split")?;
+    ensure!(format!("{refusal:#}").contains("--split-commits"), "{refusal:#}");
+    run(&format!("undo {mistake}")).await?;
+    run(&format!("undo {mistake} --whole-commits --apply")).await?;
+    assert_eq!(accounts().await?, "70\n120\n110\n");
+
+    // No key is kept once the later commit is taken back, and a key that is not selected is the user's choice.
+    run(&format!("undo {later} --apply")).await?;
+    run(&format!("undo {mistake} --key a --apply")).await?;
+    assert_eq!(accounts().await?, "100\n130\n100\n");
+
+    let mistake = commit("txn incr a -30 incr b 30").await?;
+    run("put b 0").await?;
+    run(&format!("undo {mistake} --split-commits --apply")).await?;
+    assert_eq!(accounts().await?, "100\n0\n100\n");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restore_to_the_first_printed_position_undoes_a_whole_command() -> Result<()> {
     let alone = Options { names: vec!["n1".to_owned()], ..Options::default() };
     let (cluster, certificates) = Cluster::start_with_tls(&alone).await?;

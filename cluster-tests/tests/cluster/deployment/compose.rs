@@ -150,13 +150,24 @@ fn the_image_has_certificates_and_runs_the_demo() -> Result<()> {
 fn the_volumes_keep_the_names_under_which_clusters_have_their_data() -> Result<()> {
     Compose::prepared("names")?;
 
-    for (project, volume) in [(None, "name: docker_a"), (Some("shop"), "name: shop_a")] {
-        let mut command = Command::new("docker-compose");
-        command.args(["--file", "docker/compose.yaml", "config"]).current_dir(workspace());
-        command.env_remove("COMPOSE_PROJECT_NAME").envs(project.map(|name| ("COMPOSE_PROJECT_NAME", name)));
-        let shown = run(&mut command)?;
+    let config = |variable: Option<(&str, &str)>, flags: &[&str]| {
+        let mut command = Command::new(cluster_tests::compose::binary());
+        command.args(["--file", "docker/compose.yaml"]).args(flags).arg("config").current_dir(workspace());
+        run(command.env_remove("COMPOSE_PROJECT_NAME").env_remove("COMPOSE_VOLUME_PREFIX").envs(variable))
+    };
+    for (variable, flags, volume) in [
+        (None, &[][..], "name: docker_a"),
+        (Some(("COMPOSE_PROJECT_NAME", "shop")), &[], "name: shop_a"),
+        (Some(("COMPOSE_VOLUME_PREFIX", "test")), &["-p", "test"], "name: test_a"),
+        (Some(("COMPOSE_VOLUME_PREFIX", "docker")), &["-p", "prod"], "name: docker_a"),
+    ] {
+        let shown = config(variable, flags)?;
         ensure!(shown.contains(volume), "{shown}");
     }
+
+    // It would share the volumes of the first project, or start without its data.
+    let refused = config(None, &["-p", "test"]);
+    ensure!(refused.as_ref().is_err_and(|why| format!("{why:#}").contains("set COMPOSE_VOLUME_PREFIX")), "{refused:?}");
     Ok(())
 }
 

@@ -73,6 +73,12 @@ async fn an_open_peer_port_is_reported_and_with_users_needs_the_operator_to_insi
     let names = vec!["n1".to_owned(), "n2".to_owned()];
     let options = Options { names, joining: vec!["n2".to_owned()], ..Options::default() };
     let mut cluster = Cluster::prepare(&options.network(&network).node("n1", &["--config", &config]))?;
+    for name in ["n1", "n2"] {
+        // The variable would override the file.
+        let launch = cluster.launch_mut(name);
+        let binary = std::mem::replace(&mut launch.binary, "env".into()).display().to_string();
+        launch.arguments.splice(..0, ["--unset=UNDERSTUDY_ALLOW_OPEN_PEER_PORT".to_owned(), binary]);
+    }
     cluster.start_node("n1")?;
     cluster.wait_settled().await?;
 

@@ -290,8 +290,7 @@ pub async fn hold_slot(cluster: &Cluster, from: &str, node: &str, version: Clust
         segment_size: audit::segment_size(&cluster.data_dir(from).join("wal"))?.get(),
         node_id: node_id.get(),
         resume_lsn: 0,
-        // A node with an earlier program does not know it.
-        blake3: false,
+        blake3: true,
         newest_version: version.get(),
     };
     let start = internal::FromSeeded { message: Some(internal::from_seeded::Message::Start(start)) };

@@ -123,7 +123,16 @@ impl Users {
         parse: impl FnOnce() -> Result<Change, RpcError>,
     ) -> Result<Vec<String>, RpcError> {
         let permit = self.authorizer.admit_change(caller, CHANGE).await?;
-        self.carry_out(Author::of(caller), &permit, parse()?).await
+        self.carry_out(Author { caller, returning: &self.as_stored_user(caller) }, &permit, parse()?).await
+    }
+
+    /// The initial admin, who alone gets in while the cluster is open, comes back with the password of the stored user.
+    fn as_stored_user(&self, caller: &Caller) -> Caller {
+        let view = self.node.view.get();
+        let (Some(admin), Caller::Client(from)) = (view.only_admin(), caller) else { return caller.clone() };
+        let stored = view.cluster.access.users.get(admin).and_then(|user| user.password.as_ref());
+        let login = stored.map(|password| Ok(Login { user: admin.clone(), password_epoch: password.epoch }));
+        Caller::Client(Credentials { login: login.filter(|_| from.login.is_some()), ..from.clone() })
     }
 
     pub async fn add_user(
@@ -148,7 +157,7 @@ impl Users {
         password: Option<Zeroizing<String>>,
     ) -> Result<Vec<String>, RpcError> {
         const OPERATION: &str = "a change of a password";
-        let is_admin = self.node.view.with(|view| access::check(&view.cluster.access, caller, Need::Admin).is_ok());
+        let is_admin = self.node.view.with(|view| access::check(view.access(), caller, Need::Admin).is_ok());
         let own_address = match caller {
             Caller::Client(from)
                 if !is_admin && from.login.is_some() && from.name().map(Name::as_str) == Some(name) =>
@@ -216,8 +225,9 @@ impl Users {
             permit.check(&applied.state)?;
             let next = present.changed_in(applied.state.version, change).map_err(change_error)?;
             present.check_author_remains(&next, author.returning).map_err(change_error)?;
-            if next.enabled && !present.enabled && unsure.is_none() {
-                check_members_are_ready(&self.node.view.get())?;
+            if next.enabled != present.enabled && unsure.is_none() {
+                let view = self.node.view.get();
+                if next.enabled { check_members_are_ready(&view) } else { check_members_may_be_open(&view) }?;
             }
             let (revision, author) = (present.revision, author.caller.to_string());
             let command =
@@ -294,6 +304,27 @@ fn names(view: &NodeView, members: impl Iterator<Item = NodeId>) -> Vec<String> 
     let mut names: Vec<String> = members.map(|id| view.cluster.name_of(id)).collect();
     names.sort_unstable();
     names
+}
+
+/// A member that needs users would not start again.
+fn check_members_may_be_open(view: &NodeView) -> Result<(), RpcError> {
+    const OPERATION: &str = "turning access control off";
+    if view.cluster.members.is_empty() {
+        return Err(RpcError::not_ready(OPERATION, &view.no_primary_reason()));
+    }
+    let members = || view.cluster.members.keys().copied();
+    let unknown = names(view, members().filter(|id| security_of(view, *id).is_none())).join(", ");
+    if !unknown.is_empty() {
+        return Err(RpcError::refused(OPERATION, &format!("the ports of {unknown} are unknown; start or remove it")));
+    }
+
+    let needs_users = |id: &NodeId| security_of(view, *id).is_some_and(|ports| ports.needs_users);
+    let exposed = names(view, members().filter(needs_users)).join(", ");
+    if !exposed.is_empty() {
+        let why = format!("other machines reach {exposed}, which may serve everybody only with --allow-open");
+        return Err(RpcError::refused(OPERATION, &why));
+    }
+    Ok(())
 }
 
 /// A member that missed the change would stay open, and an open peer port is a way around all users.

@@ -73,7 +73,7 @@ kinds! {
     PortsUnprotected: "ports_unprotected",
     TlsOptional: "tls_optional",
     PeerPortOpen: "peer_port_open",
-    LenientRights: "lenient_rights",
+    OnlyAdmin: "only_admin",
     CertificateExpires: "certificate_expires",
     CaExpires: "ca_expires",
     TlsFilesUnusable: "tls_files_unusable",

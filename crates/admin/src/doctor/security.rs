@@ -41,12 +41,14 @@ pub(super) fn of(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
             "require TLS and remove allow_open_peer_port, or let a firewall admit only the members",
         )
     }));
-    // A server without a cluster cannot change its users.
-    if status.access_enabled && status.lenient_rights && status.recovery.is_none() {
+    for (admin, names) in grouped(status, |security| Some(security.only_admin.clone()).filter(|it| !it.is_empty())) {
         findings.push(risk(
-            Kind::LenientRights,
-            "strict rights are off: leases and prepared transactions outlast grants, and the role replication skips host rules",
-            format!("check your programs against \"Strict rights\" in docs/operate/security.md, and run: {}", command_for(&status.system_id, "access strict")),
+            Kind::OnlyAdmin,
+            format!("access control is off, so only the initial admin {admin} gets in on {}", names.join(", ")),
+            format!(
+                "add {admin} and the other users, and run: {}; or set allow_open",
+                command_for(&status.system_id, "access enable")
+            ),
         ));
     }
     findings.extend(of_certificates(status, now_ms));
@@ -165,17 +167,6 @@ mod tests {
             "the peer port is open on a, b, so whoever reaches it bypasses users and roles",
         ];
         assert_eq!(found(true, &insisted, 0), expected);
-    }
-
-    #[test]
-    fn lenient_rights_are_a_risk_while_access_control_is_on() {
-        let mut status = v1::StatusResponse { lenient_rights: true, ..Default::default() };
-        assert!(of(&status, 0).is_empty());
-
-        status.access_enabled = true;
-        let finding = of(&status, 0).remove(0);
-        assert!(!finding.failing);
-        assert!(finding.advice.contains("understudy access strict --expect-cluster"));
     }
 
     fn valid(from_day: i64, until_day: i64) -> v1::CertificateValidity {

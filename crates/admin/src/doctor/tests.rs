@@ -4,6 +4,8 @@ use futures::FutureExt;
 
 use super::cluster::{of_nodes, of_settings};
 use super::repository::of_backups;
+use understudy_api::v1::ArchiveErrorKind;
+
 use super::*;
 
 fn member(name: &str, host: &str) -> v1::MemberStatus {
@@ -164,9 +166,9 @@ fn with_task(name: &str, task: &str, problem: &str) -> v1::StatusResponse {
 
 #[test]
 fn a_repository_that_fails_every_check_has_one_finding() {
-    let error = "cannot write wal/1: denied".to_owned();
+    let error = "cannot write wal/1: denied";
     let mut a = with_task("a", "repository", "cannot list fate: denied");
-    a.archive = Some(v1::ArchiveStatus { place: "s3://bucket".to_owned(), error, ..Default::default() });
+    a = with_archive(a, "s3://bucket", error);
     a.members[0].set_role(v1::MemberRole::Primary);
     a.members[0].repository = Some(v1::RepositoryHealth { failing: true, ..Default::default() });
     let b = with_task("b", "users", "the users cannot be stored: denied");
@@ -238,7 +240,14 @@ fn nothing_is_said_about_the_settings_of_a_node_that_waits() {
 }
 
 fn with_archive(mut status: v1::StatusResponse, place: &str, error: &str) -> v1::StatusResponse {
-    status.archive = Some(v1::ArchiveStatus { place: place.to_owned(), error: error.to_owned(), ..Default::default() });
+    let mut archive = v1::ArchiveStatus { place: place.to_owned(), error: error.to_owned(), ..Default::default() };
+    archive.place_is_command = place == "archive_command";
+    if !error.is_empty() {
+        let of_place =
+            if archive.place_is_command { ArchiveErrorKind::CommandForbidden } else { ArchiveErrorKind::Repository };
+        archive.set_error_kind(of_place);
+    }
+    status.archive = Some(archive);
     status
 }
 

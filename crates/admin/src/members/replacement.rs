@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use understudy_api::error::RpcError;
 use understudy_api::{internal, v1};
-use understudy_member::exposure::OpenPeerPort;
+use understudy_member::exposure::Unprotected;
 use understudy_member::mesh::bootstrap::{identify_new, kind_of, runs_at, tags_of};
 use understudy_member::view::NodeView;
 use understudy_net::Dialer;
@@ -81,14 +81,16 @@ fn check_answer(
             ClusterVersion::new(answer.newest_version),
             cluster.version
         ),
-        () if cluster.access.enabled && answer.refuses_access => OpenPeerPort.to_string(),
         () if answer.address != address => {
             format!(
                 "it advertises {}: start it with --peer-advertise {address}, or give that address",
                 shown(&answer.address)
             )
         }
-        () => return Ok(()),
+        () => match Unprotected::check_applicant(cluster, answer) {
+            Ok(()) => return Ok(()),
+            Err(unprotected) => unprotected.to_string(),
+        },
     };
     Err(RpcError::invalid_argument(format!("the node at {address} cannot replace {name}: {why}")))
 }

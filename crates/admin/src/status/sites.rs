@@ -22,7 +22,7 @@ pub(super) fn to_wire(SiteLoss { site, cost, settings, remaining }: SiteLoss, cl
             "if commits may then have fewer copies, or copies on one site only while the others are away, ",
         );
     }
-    let advice = match (beyond_settings(remaining), settings.is_empty()) {
+    let advice = match (beyond_settings(remaining, cluster), settings.is_empty()) {
         (None, true) => String::new(),
         (None, false) => command,
         (Some(other), true) => other.to_owned(),
@@ -39,7 +39,7 @@ pub(super) fn to_wire(SiteLoss { site, cost, settings, remaining }: SiteLoss, cl
     }
 }
 
-fn beyond_settings(cost: Cost) -> Option<&'static str> {
+fn beyond_settings(cost: Cost, cluster: &ClusterState) -> Option<&'static str> {
     let standby =
         "another site needs a healthy standby with the setting site, a failover_priority above 0, and without no_sync";
     match cost.outage {
@@ -48,6 +48,9 @@ fn beyond_settings(cost: Cost) -> Option<&'static str> {
         }
         Some(Outage::FailoverOff) => Some("after the maintenance, resume automatic failover"),
         Some(Outage::Shortage(_) | Outage::NoSuccessor) => Some(standby),
+        None if cost.may_lose_commits && cluster.access.has_local_default() => {
+            Some("no user may have a default durability of local or off")
+        }
         None => cost.may_lose_commits.then_some(standby),
     }
 }

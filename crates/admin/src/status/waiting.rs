@@ -6,8 +6,10 @@ use std::time::Duration;
 use understudy_api::error::RpcError;
 use understudy_api::{convert, v1};
 use understudy_engine::{CancelWaiting, WaitStage, WaitingCommit};
+use understudy_rules::state::ClusterState;
+use understudy_rules::sync::StandbysNeeded;
 use understudy_rules::sync::WaitsFor;
-use understudy_types::{DurabilityLevel, Lsn, WatchExt, millis};
+use understudy_types::{DurabilityLevel, Lsn, SyncMode, WatchExt, millis};
 
 use super::{Primary, async_lag};
 
@@ -66,7 +68,16 @@ pub(super) fn too_few_connected(primary: &Primary) -> Option<String> {
     }
     let next = (primary.view.cluster.settings.default_durability, Lsn::new(u64::MAX));
     let waits = primary.sync.waits_for([next].into_iter()).into_iter().find(|waits| waits.too_few.is_some())?;
-    Some(why(primary, WaitStage::Visible, &waits))
+    Some(with_way_out(why(primary, WaitStage::Visible, &waits), &primary.view.cluster))
+}
+
+/// Adds what an operator can do to `why`, if commits wait although nobody has asked for that with `sync_mode`.
+pub(super) fn with_way_out(why: String, cluster: &ClusterState) -> String {
+    let is_needed = cluster.primary().is_some_and(|primary| StandbysNeeded::of(cluster, primary.node).acks > 0);
+    if cluster.settings.sync_mode != SyncMode::Preferred || !is_needed {
+        return why;
+    }
+    format!("{why}; wait until a standby has caught up, or {}", cluster.how_to_go_on_alone())
 }
 
 /// Which waits the request ends.

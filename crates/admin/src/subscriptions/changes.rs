@@ -204,6 +204,7 @@ impl Subscriptions {
             let action = SubscriptionAction::Create { subscription, position: Position::default() };
             return self.commit(change, action).await.map(drop);
         }
+        source::check_given(&connection, None, &self.node.config)?;
         let id = SubscriptionId::new(random_u64().map_err(|error| RpcError::internal(error.to_string()))?);
         let client = source::connect(&connection, &self.node.config).await?;
         let refused = |why: &str| change.refused("created", why);
@@ -237,6 +238,9 @@ impl Subscriptions {
 
     async fn enable(&self, change: &Change, connection: Option<Connection>) -> Result<(), RpcError> {
         let present = self.named(RESUME, &change.name)?;
+        if let Some(connection) = &connection {
+            source::check_given(connection, Some(&present.connection), &self.node.config)?;
+        }
         if let Some(connection) = connection.as_ref().filter(|_| present.state != SubscriptionState::Restored) {
             let client = source::connect(connection, &self.node.config).await?;
             let (found, _) =

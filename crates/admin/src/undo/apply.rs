@@ -31,6 +31,7 @@ use super::plan::{Order, Plan};
 use super::report::{Reporter, subscribers};
 use super::selection::Selection;
 use super::sources::{self, Sources};
+use super::split::SplitFinder;
 use super::times::Extent;
 use super::{Outbox, UNDO, refused, whole};
 
@@ -77,6 +78,7 @@ impl Undo {
     pub async fn run(self, mut log: Log, asked: v1::CommitSelection) -> Result<(), RpcError> {
         let engine = log.engine.clone();
         let _since_plan = engine.hold_history(log.end.lsn);
+        let is_series = asked.series;
         let selection = Selection::resolve(&mut log, asked, Extent::UpToNow).await?;
         if let Some(missing) = selection.missing_wal {
             return Err(missing);
@@ -91,21 +93,29 @@ impl Undo {
             pending().await
         };
         tokio::select! {
-            outcome = self.undo(&mut log, selection) => outcome,
+            outcome = self.undo(&mut log, selection, is_series) => outcome,
             never = hold_wal_while_space_lasts => never,
         }
     }
 
-    async fn undo(&self, log: &mut Log, selection: Selection) -> Result<(), RpcError> {
+    async fn undo(&self, log: &mut Log, selection: Selection, is_series: bool) -> Result<(), RpcError> {
         let published = KeySet::new(subscribers(&log.engine).iter().flat_map(|(_, keys)| keys.iter()));
         let sources = Sources { engine: log.engine.clone(), workers: self.workers.clone(), began: Instant::now() };
         let sources = (!self.options.include_not_streaming).then_some(sources);
-        let order = Arc::new(Order { selection, options: self.options, published, sources });
+        let refuses_splits = !self.options.whole_commits && !self.options.split_commits && !is_series;
+        let order = Arc::new(Order { selection, options: self.options, published, refuses_splits, sources });
         let mut pass = Pass::read(log, &order, Bytes::new()).await?;
         let mut summary = pass.plan.summary.clone();
         let Some(series) = pass.plan.own_series() else {
             return self.announce(v1::UndoPlan { user_warning: order.selection.user_warning(log), ..summary }).await;
         };
+
+        let split = pass.find_split(log).await?.map(|why| {
+            format!("{why}; to leave such commits alone, add --whole-commits; to split them, --split-commits")
+        });
+        if let Some(why) = split.as_ref().filter(|_| !self.is_dry_run) {
+            return Err(RpcError::refused(UNDO, why));
+        }
 
         let lsn_of = |commit: &Option<v1::CommitSummary>| {
             commit.as_ref().and_then(|commit| commit.position).map_or(Lsn::INVALID, |at| Position::from(at).lsn)
@@ -133,7 +143,8 @@ impl Undo {
         summary.source = values.source().to_owned();
         let suspicion = values.suspicion().map(|suspicion| format!("{suspicion}; no better backup could be used"));
         let sources = sources::warning(&overlapping, self.options.include_not_streaming);
-        summary.warning = Vec::from_iter(suspicion.into_iter().chain(sources)).join("; ");
+        let split = split.map(|why| format!("this undo will be refused, because {why}"));
+        summary.warning = Vec::from_iter(split.into_iter().chain(suspicion).chain(sources)).join("; ");
         self.announce(summary).await?;
         self.write_all(log, pass, &values, series).await
     }
@@ -182,7 +193,11 @@ impl Undo {
         while pass.has_more() {
             let mut batch;
             (pass, batch) = pass.next_batch(log, values).await?;
-            let position = self.decide(&mut batch, log.end.lsn, series, self.is_dry_run).await?;
+            let position = if pass.may_split() && !self.is_dry_run {
+                self.decide_together(&mut batch, log.end.lsn, series).await?
+            } else {
+                self.decide(&mut batch, log.end.lsn, series, self.is_dry_run).await?
+            };
             done += batch.key_outcomes.len() as u64;
             log.report(phase, done, done + pass.key_outcomes.len() as u64);
 
@@ -200,6 +215,31 @@ impl Undo {
 
     async fn announce(&self, plan: v1::UndoPlan) -> Result<(), RpcError> {
         self.outbox.send(v1::UndoChangesResponse { plan: Some(plan), ..Default::default() }).await
+    }
+
+    /// Like [`Self::decide`], but fails and writes nothing if a key was written since the plan, which may split a commit. The
+    /// client then repeats the call, and the new plan knows that write.
+    async fn decide_together(
+        &self,
+        batch: &mut Batch,
+        checked: Lsn,
+        series: RequestId,
+    ) -> Result<Option<v1::Position>, RpcError> {
+        let old = batch.old.iter().map(|old| OldState { group: 0, ..old.clone() }).collect();
+        let mut together = Batch { key_outcomes: batch.key_outcomes.clone(), old };
+        let position = self.decide(&mut together, checked, series, false).await?;
+
+        let decided = together.key_outcomes.iter().zip(&batch.key_outcomes).filter(|(_, it)| it.outcome.is_none());
+        let has = |outcome| decided.clone().any(|(decided, _)| decided.outcome == Some(outcome));
+        if !has(UndoOutcome::CommitKept) {
+            *batch = together;
+            return Ok(position);
+        }
+        if has(UndoOutcome::Changed) {
+            return Err(RpcError::not_ready(UNDO, "a selected key was written meanwhile"));
+        }
+        // A key stays for another reason than a write.
+        self.decide(batch, checked, series, false).await
     }
 
     /// Gives all keys of the batch an outcome. Returns the position of the commit, if there is one.
@@ -291,6 +331,41 @@ impl Pass {
             )));
         }
         Ok(())
+    }
+
+    fn may_split(&self) -> bool {
+        self.plan.order.refuses_splits && self.plan.has_transactions
+    }
+
+    /// Says how the undo would split a commit, if it must not. This must be the first pass, with all its keys.
+    async fn find_split(&self, log: &mut Log) -> Result<Option<String>, RpcError> {
+        if !self.may_split() || !self.plan.has_other_writes {
+            return Ok(None);
+        }
+
+        let order = &self.plan.order;
+        let mut finder = SplitFinder::default();
+        self.key_outcomes.iter().for_each(|key_outcome| finder.note(key_outcome));
+        let mut next = self.plan.next.clone();
+        while let Some(start) = next {
+            let pass = Self::read(log, order, start).await?;
+            pass.key_outcomes.iter().for_each(|key_outcome| finder.note(key_outcome));
+            next = pass.plan.next;
+        }
+        if !finder.keeps_any() {
+            return Ok(None);
+        }
+
+        let finder = Arc::new(finder);
+        let mut cursor = Cursor::new(order.selection.after, order.selection.until);
+        while let Some(records) = log.next(&mut cursor).await? {
+            let (finder, order) = (Arc::clone(&finder), Arc::clone(order));
+            let checked = run_blocking(move || records.iter().try_for_each(|it| finder.check(&order.selection, it)));
+            if let Err(why) = checked.await {
+                return Ok(Some(why));
+            }
+        }
+        Ok(None)
     }
 
     fn has_more(&self) -> bool {
@@ -404,7 +479,7 @@ impl Pass {
 
 fn too_much(what: &str) -> RpcError {
     refused(format!(
-        "nothing was changed: for --whole-commits, {what}; undo shorter ranges, the newest first, or leave the flag out"
+        "nothing was changed: for --whole-commits, {what}; undo shorter ranges, the newest first, or give --split-commits"
     ))
 }
 

@@ -188,8 +188,7 @@ impl Admin {
             let caller = caller.clone();
             let names = subscription_names(&log.engine);
             let found: Vec<_> = run_blocking(move || {
-                let may_read =
-                    |key: &[u8]| check(&view.cluster.access, &caller, Need::Keys(&[KeyUse::Read(key)])).is_ok();
+                let may_read = |key: &[u8]| check(view.access(), &caller, Need::Keys(&[KeyUse::Read(key)])).is_ok();
                 records.iter().rev().filter_map(|record| summarize(record, &names, may_read)).take(limit).collect()
             })
             .await;

@@ -32,6 +32,8 @@ pub(super) struct Order {
     pub options: v1::UndoOptions,
     /// The keys to which other clusters subscribe.
     pub published: KeySet,
+    /// Neither an option nor a series has decided what becomes of a commit that cannot go back whole.
+    pub refuses_splits: bool,
     /// `None` with `include_not_streaming`.
     pub sources: Option<Sources>,
 }
@@ -56,6 +58,10 @@ pub(super) struct Plan {
     /// This and the following fields describe the whole selection.
     pub summary: v1::UndoPlan,
     pub common_prefix: Option<Bytes>,
+    /// A selected commit has several selected keys.
+    pub has_transactions: bool,
+    /// A commit that is neither selected nor of this undo has written in the range of the selected keys.
+    pub has_other_writes: bool,
     /// Only for whole commits: those that also have keys that are not selected, and those of expiry.
     pub cut: HashSet<Lsn>,
     pub expiries: HashSet<Lsn>,
@@ -124,6 +130,7 @@ impl Plan {
             if is_selected {
                 self.add(op);
             }
+            self.has_other_writes |= is_copy || (!is_selected && !is_own);
             let Some(history) = self.keys.get_mut(key) else { continue };
 
             let run_start = || history.run_start(|_| false);
@@ -183,6 +190,7 @@ impl Plan {
             self.cut.insert(lsn);
         }
 
+        self.has_transactions |= !is_expiry && summary.puts + summary.deletes > 1;
         self.summary.cut_commits += u64::from(is_cut);
         self.summary.commits += 1;
         self.summary.last = Some(summary);

@@ -80,17 +80,24 @@ impl Selection {
     /// `None` if a record after `after` has no selected write.
     pub fn summarize(&self, record: &DecodedRecord) -> Option<v1::CommitSummary> {
         let Record::Commit(commit) = &record.record else { return None };
-        let is_selected = record.end <= self.until
+        if !self.includes(record.end, commit) {
+            return None;
+        }
+        summarize(record, &self.subscriptions, |key| self.keys.contains(key))
+    }
+
+    /// Whether the writes of a commit after `after` are selected, as far as their keys are.
+    pub fn includes(&self, end: Lsn, commit: &CommitRecord) -> bool {
+        end <= self.until
             && (self.user.is_empty() || commit.user == self.user)
-            && (self.series.is_none() || is_in_series(commit, self.series));
-        if is_selected { summarize(record, &self.subscriptions, |key| self.keys.contains(key)) } else { None }
+            && (self.series.is_none() || is_in_series(commit, self.series))
     }
 
     /// For a selection without commits; empty if its user is not suspected. Only an admin learns which users exist.
     pub fn user_warning(&self, log: &Log) -> String {
         let user = &self.user;
         let view = log.node.view.get();
-        let access = &view.cluster.access;
+        let access = view.access();
         if user.is_empty() {
             String::new()
         } else if !access.enabled {

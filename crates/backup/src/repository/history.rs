@@ -174,7 +174,7 @@ impl Repository {
     }
 
     /// This repository, unless only a node has an archive of the cluster, as with `archive_mode=always`. That archive may be behind.
-    pub(crate) async fn any_archive(&self) -> Self {
+    pub async fn any_archive(&self) -> Self {
         if let Err(RepositoryError::NoArchive { .. }) = self.check_archive().await {
             // A directory that cannot be read may belong to other software.
             for node in self.node_directories().await.unwrap_or_default() {

@@ -229,7 +229,7 @@ impl Repository {
         }
         format!(
             "the claim in {original} fences cluster {old}; if that still runs, it accepts writes until it reads the claim, \
-             which it tries every {READ_INTERVAL:?} (from version 0.3.0 on)"
+             which it tries every {READ_INTERVAL:?}"
         )
     }
 

@@ -369,7 +369,12 @@ async fn the_directory_of_a_cluster_is_closed_to_others_until_an_operator_opens_
         let cluster = root.join(SYSTEM.to_string());
         open(&cluster);
         repository.put_history(&[promotion(1), promotion(2)]).await.unwrap();
-        assert_eq!(repository.exposed_directory().await, Some(cluster));
+        assert_eq!(repository.exposed_directory().await, Some(cluster.clone()));
+
+        // An early release has left it open.
+        std::fs::remove_file(cluster.join(".closed")).unwrap();
+        repository.put_history(&[promotion(1), promotion(2), promotion(3)]).await.unwrap();
+        assert_eq!(repository.exposed_directory().await, None);
     }
 }
 

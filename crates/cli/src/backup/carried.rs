@@ -13,8 +13,6 @@ use understudy_types::{SystemId, command_for};
 use crate::backup::report::shell_word;
 use crate::output::{JsonPosition, counted, one_line, print_note};
 
-const FENCING_WARNING: &str = "fencing tokens can go back; use UNDERSTUDY_FENCING_REVISION, or reset the highest token that \
-                               other systems remember";
 const MOVE_WARNING: &str = "if the cluster now runs on older copies of its disks, fencing tokens and revisions go back; \
                             docs/operate/new-life.md says what to do then";
 /// How long several moved members get to elect a primary.
@@ -40,6 +38,7 @@ pub struct CarriedOver {
     slots: Option<Vec<String>>,
     subscriptions: Option<Vec<String>>,
     leases: Option<usize>,
+    /// Empty if fencing tokens go on rising.
     fencing_warning: &'static str,
 }
 
@@ -58,7 +57,7 @@ impl CarriedOver {
         slots: None,
         subscriptions: None,
         leases: None,
-        fencing_warning: FENCING_WARNING,
+        fencing_warning: "",
     };
 
     pub fn of(cluster: SystemId, leftovers: &Leftovers) -> Self {
@@ -176,7 +175,10 @@ impl CarriedOver {
             text +=
                 &format!("the data has {leases}; a lock stays held until its lease ends: see understudy lease list\n");
         }
-        text + &format!("warning: {}\n", self.fencing_warning)
+        if !self.fencing_warning.is_empty() {
+            text += &format!("warning: {}\n", self.fencing_warning);
+        }
+        text
     }
 }
 
@@ -217,6 +219,6 @@ mod tests {
 
     #[test]
     fn a_report_warns_of_tokens_even_if_the_data_was_not_read() {
-        assert!(CarriedOver::UNKNOWN.text(RecoveryKind::NewCluster).starts_with("warning: fencing tokens can go back"));
+        assert_eq!(CarriedOver::UNKNOWN.text(RecoveryKind::NewCluster), "");
     }
 }

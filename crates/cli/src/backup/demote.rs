@@ -2,6 +2,7 @@
 
 use clap::Args;
 use serde_json::json;
+use understudy_api::v1;
 use understudy_backup::repository::Repository;
 use understudy_client::Client;
 use understudy_types::{Position, SystemId, command_for};
@@ -33,7 +34,7 @@ pub async fn run(client: &Client, args: DemoteArgs) -> anyhow::Result<Report> {
     let end = Position::from(demotion.end.unwrap_or_default());
     let who = match one_line(&demotion.repository).as_str() {
         "" => "with archive_command or archive_mode=always, a standby".to_owned(),
-        url => format!("a standby that cannot write to {url}, or is older than 0.3.0,"),
+        url => format!("a standby that cannot write to {url}"),
     };
     let text = format!(
         "cluster {cluster} refuses writes, and has archived all commits, up to {end}\n\
@@ -65,8 +66,8 @@ pub async fn fence(args: FenceArgs) -> anyhow::Result<Report> {
     Ok(Report::new(format!("{}\n", one_line(&effect)), json!({ "effect": effect })))
 }
 
-pub async fn unfence(client: &Client, successor: SystemId) -> anyhow::Result<Report> {
-    let answer = client.unfence(successor).await?;
+pub async fn unfence(client: &Client, successor: SystemId, force: bool) -> anyhow::Result<Report> {
+    let answer = client.unfence_with(v1::UnfenceRequest { successor: successor.to_string(), force }).await?;
     let (text, exit) = match one_line(&answer.fenced).as_str() {
         "" => (format!("cluster {successor} is dismissed, and this cluster is not fenced\n"), Exit::Done),
         why => (format!("cluster {successor} is dismissed, but {why}\n"), Exit::Negative),

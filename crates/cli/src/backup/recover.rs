@@ -168,11 +168,12 @@ async fn preview(survivor: &Survivor, facts: &Facts, dir: &str, args: &RecoverAr
     let without_users = args.without_users;
     let Facts { name, others, .. } = facts;
     let Preview { last, intact, gain } = survivor.preview().await;
-    let (lsn, time) = last.map(|last| (last.lsn, timestamp_from_micros(last.time_us).to_string())).unzip();
+    let (lsn, time) = last.map(|(_, last)| (last.lsn, timestamp_from_micros(last.time_us).to_string())).unzip();
     let json = json!({
         "name": name,
         "others": others,
         "complete": intact.is_ok() && facts.is_complete(&gain),
+        "end_timeline": last.map(|(timeline, _)| timeline),
         "end_lsn": lsn,
         "end_time": time,
         "archive_end_lsn": gain.until.map(|until| until.lsn),
@@ -201,10 +202,12 @@ async fn preview(survivor: &Survivor, facts: &Facts, dir: &str, args: &RecoverAr
             return Report::new(text, json);
         }
     };
-    let reach = match lsn.zip(time) {
-        Some((lsn, time)) => {
-            format!("Its WAL reaches up to {lsn}, written at {time}. Of several survivors, take the latest.")
-        }
+    let reach = match last.zip(time) {
+        Some(((timeline, last), time)) => format!(
+            "Its WAL reaches up to {} on timeline {timeline}, written at {time}.\n\
+             Of several survivors, take the one with the highest timeline, and then with the highest LSN.",
+            last.lsn
+        ),
         None => "It has no WAL that shows how far its data reaches.".to_owned(),
     };
     let (archived, source) = match gain.until {

@@ -22,7 +22,7 @@ const SERVER: &str = "understudy server --config FILE --initial-cluster= --auto-
 
 /// What may be lost, and what has become of the old cluster.
 pub fn losses(is_complete: bool, warnings: &[String]) -> String {
-    let complete = "nothing is lost: the old cluster has stopped its writes before that position, and stays out\n";
+    let complete = "nothing is lost up to the demotion or fence of the old cluster, which stays out unless that is lifted by force\n";
     let mut text = if is_complete { complete.to_owned() } else { String::new() };
     text.extend(warnings.iter().map(|warning| format!("warning: {}\n", one_line(warning))));
     text

@@ -79,7 +79,7 @@ impl Handling {
                 AccessCommand::Show
                 | AccessCommand::Enable
                 | AccessCommand::Disable
-                | AccessCommand::Strict { .. }
+                | AccessCommand::Strict
                 | AccessCommand::SetHosts { .. },
             )
             | Command::Activity(_)

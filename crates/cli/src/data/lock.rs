@@ -73,7 +73,7 @@ async fn acquire(client: &Client, args: &LockArgs, signals: &mut Signals) -> any
 
 async fn supervise(lock: &Lock, args: &LockArgs, signals: &mut Signals) -> anyhow::Result<Exit> {
     let Some((binary, arguments)) = args.command.split_first() else { bail!("give a command after --") };
-    let mut process = match Process::start(binary, arguments, lock.token(), lock.revision()) {
+    let mut process = match Process::start(binary, arguments, lock.token()) {
         Ok(process) => process,
         Err(error) => {
             let binary = binary.to_string_lossy();

@@ -29,7 +29,7 @@ pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Repo
                 "roles": roles,
                 "host_rules": access.host_rules,
             });
-            let cluster = if access.enabled && access.strict_rights {
+            let cluster = if access.enabled {
                 None
             } else {
                 // Only the advice names the cluster.
@@ -45,9 +45,9 @@ pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Repo
             let done = connect::client(global).await?.enable_access(false).await?;
             Ok(changed("access control is off: everybody who can connect may do everything", &done))
         }
-        AccessCommand::Strict { off } => {
-            let done = connect::client(global).await?.set_strict_rights(!off).await?;
-            Ok(changed(if off { "strict rights are off" } else { "strict rights are on" }, &done))
+        AccessCommand::Strict => {
+            let done = connect::client(global).await?.set_strict_rights(true).await?;
+            Ok(changed("rights are strict", &done))
         }
         AccessCommand::Regain(args) => crate::security::regain::run(global, args).await,
         AccessCommand::SetHosts { file } => {
@@ -61,14 +61,9 @@ pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Repo
 fn overview(cluster: SystemId, access: &v1::ShowAccessResponse) -> String {
     let state =
         if access.enabled { "on" } else { &format!("off; `{}` turns it on", command_for(cluster, "access enable")) };
-    let strict = if access.strict_rights {
-        "on"
-    } else {
-        &format!("off; `{}` turns them on", command_for(cluster, "access strict"))
-    };
     let rules: String = access.host_rules.iter().map(|rule| format!("{rule}\n")).collect();
     let (users, roles) = (user::table(&access.users), role::table(&access.roles));
-    format!("access control is {state}\nstrict rights are {strict}\n\n{users}\n{roles}\nHOST RULES\n{rules}")
+    format!("access control is {state}\n\n{users}\n{roles}\nHOST RULES\n{rules}")
 }
 
 /// Prints only the token, so that a script can use it.

@@ -16,14 +16,12 @@ use understudy_types::text::one_line;
 use crate::exit::UsageError;
 
 const NAME: &str = "dev";
-const DEFAULTS: [(&str, &str); 8] = [
+const DEFAULTS: [(&str, &str); 7] = [
     ("name", NAME),
     ("data_dir", "understudy-dev"),
     ("http_listen", "127.0.0.1:7480"),
     ("etcd_listen", "127.0.0.1:2379"),
     ("console_shows_data", "true"),
-    // Other users of the machine can change the settings.
-    ("allow_shell_commands", "false"),
     ("disk_reserve", "64MiB"),
     ("log_level", "warn,audit=warn"),
 ];

@@ -522,13 +522,3 @@ fn a_dump_ends_quietly_when_its_reader_does() {
     let dump = ran(&dump.wait_with_output().expect("it ends"));
     assert_eq!((dump.code, dump.err.as_str()), (0, ""));
 }
-
-#[test]
-fn slots_and_subscriptions_need_a_newer_server() {
-    let cluster = Cluster::start(1, Some(0));
-    cluster.run_old_servers();
-    for line in ["slot advance s", "watch --slot s", "subscription list", "subscription wait 0/01000064@1,"] {
-        let refused = run(&cluster.address(0), &line.split(' ').collect::<Vec<_>>());
-        assert!(refused.code == 1 && refused.err.contains("the server is too old"), "{line}: {}", refused.err);
-    }
-}

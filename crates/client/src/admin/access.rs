@@ -137,7 +137,7 @@ impl Client {
         self.ask(plan, request, async |link, request| access(link).enable_access(request).await).await
     }
 
-    /// Turns strict rights on or off. They are on in a cluster that was created with cluster version 9 or later.
+    /// Turns strict rights on or off in a cluster of 0.6.0. Later releases always have them, and refuse `false`.
     pub async fn set_strict_rights(&self, strict: bool) -> Result<AccessChanged, ClientError> {
         let request = v1::SetStrictRightsRequest { strict };
         let plan = self.plan_for_access_change();

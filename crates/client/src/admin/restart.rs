@@ -29,7 +29,7 @@ pub enum RestartError {
     Status(#[from] StatusError),
     #[error("{name} is not a member of the cluster")]
     NoMember { name: String },
-    /// A rolling restart left the next server running, because its restart could interrupt writes.
+    /// The server was left running, because its restart could interrupt writes, or it would not return.
     #[error("{why}")]
     Unhealthy { why: String },
     #[error(
@@ -158,9 +158,8 @@ impl Client {
     pub async fn restart(&self, name: &str, timeout: Option<Duration>) -> Result<Restarted, RestartError> {
         let began = Instant::now();
         let before = self.preferred_status().await?;
-        if member(&before, name).is_none() {
-            return Err(RestartError::NoMember { name: name.to_owned() });
-        }
+        let server = member(&before, name).ok_or_else(|| RestartError::NoMember { name: name.to_owned() })?;
+        check_would_return(&before, server)?;
         self.stop(name, v1::StopRequest { restart: true, ..v1::StopRequest::default() }).await?;
 
         let ordered = Instant::now();
@@ -185,9 +184,11 @@ impl Client {
     /// server to return, by default 10 minutes without progress.
     ///
     /// # Errors
-    /// [`RestartError::Status`] when the members cannot be listed.
+    /// [`RestartError::Status`] when the members cannot be listed, [`RestartError::Unhealthy`] when one of them would not return.
     pub async fn rolling_restart(&self, timeout: Option<Duration>) -> Result<RollingRestart, RestartError> {
-        Ok(RollingRestart { client: self.clone(), names: in_order(&self.preferred_status().await?), timeout })
+        let status = self.preferred_status().await?;
+        status.members.iter().try_for_each(|member| check_would_return(&status, member))?;
+        Ok(RollingRestart { client: self.clone(), names: in_order(&status), timeout })
     }
 
     /// The status as the node that knows most reports it; see [`preferred_status`].
@@ -260,6 +261,28 @@ fn is_back(name: &str, before: &v1::StatusResponse, now: &v1::StatusResponse) ->
     // The member returns to the sync list unless another node has its place.
     let is_awaited = new.sync_state() == v1::SyncState::Potential && listed(now) < listed(before);
     outage(now).is_none() && new.incarnation != old.incarnation && is_healthy(new) && !is_awaited
+}
+
+/// A server of 0.6.0 would restart as the new binary, but with its old flags and variables, and refuses a new key in its file.
+/// Later servers check for themselves whether they would start.
+fn check_would_return(status: &v1::StatusResponse, member: &v1::MemberStatus) -> Result<(), RestartError> {
+    let Some(ports) = member.security.as_ref().filter(|_| member.binary_version.starts_with("0.6.")) else {
+        return Ok(());
+    };
+    let takes_plain_peers = ports.tls_mode() != v1::TlsMode::Require;
+    let consent = if status.access_enabled {
+        (takes_plain_peers && status.members.len() > 1 && !ports.allow_open_peer_port).then_some("allow_open_peer_port")
+    } else {
+        (ports.client_port_exposed || ports.peer_port_open).then_some("allow_open")
+    };
+
+    let Some(setting) = consent else { return Ok(()) };
+    let why = format!(
+        "{} would not start as 0.7.0 without {setting} = true; set that, and restart each server with its supervisor, as the \
+         changelog says",
+        member.name
+    );
+    Err(RestartError::Unhealthy { why })
 }
 
 /// A fenced cluster accepts no writes, however healthy its members are.

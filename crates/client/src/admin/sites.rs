@@ -52,9 +52,16 @@ impl Client {
     /// Lets the cluster go on although `successor` was made from its data. This needs no majority.
     ///
     /// # Errors
-    /// [`ClientError::Invalid`] when the cluster knows no such successor.
+    /// [`ClientError::Invalid`] when the cluster knows no such successor, [`ClientError::Refused`] when its repository cannot be told.
     pub async fn unfence(&self, successor: SystemId) -> Result<v1::UnfenceResponse, ClientError> {
-        let request = v1::UnfenceRequest { successor: successor.to_string() };
+        self.unfence_with(v1::UnfenceRequest { successor: successor.to_string(), force: false }).await
+    }
+
+    /// [`Self::unfence`] with all options.
+    ///
+    /// # Errors
+    /// Those of [`Self::unfence`].
+    pub async fn unfence_with(&self, request: v1::UnfenceRequest) -> Result<v1::UnfenceResponse, ClientError> {
         let (_, plan) = self.only_cluster().await?;
         self.ask(plan, request, async |link, request| SitesClient::new(link).unfence(request).await).await
     }

@@ -30,30 +30,28 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 /// after its ttl.
 ///
 /// A process can be paused at any moment, and then no longer holds the lock without knowing it. So guard writes to the
-/// cluster with [`Lock::guard`], and pass [`Lock::revision`] to other systems.
+/// cluster with [`Lock::guard`], and pass [`Lock::token`] to other systems.
 #[must_use = "dropping the lock releases it"]
 pub struct Lock {
     client: Client,
     lease: LeaseHandle,
     key: Bytes,
     created_lsn: Lsn,
-    revision: Option<u64>,
+    revision: u64,
     /// The key is known to exist here.
     position: Position,
 }
 
 impl Lock {
-    /// The fencing token. It is larger than that of every earlier holder, unless the cluster was restored or has lost
-    /// commits since. Prefer [`Lock::revision`].
+    /// The fencing token. It is larger than that of every earlier holder, also across a restore, `promote`, `recover` and an
+    /// accepted loss. It equals the create revision of the key in etcd's API.
     pub fn token(&self) -> u64 {
-        self.created_lsn.get()
+        self.revision
     }
 
-    /// A fencing token that also rises across a restore, `promote`, `recover` and an accepted loss. It is never below
-    /// [`Lock::token`], and equals the create revision of the key in etcd's API. `None` if the primary has not sent it,
-    /// as those of cabef20 do not.
+    /// The same as [`Lock::token`], and never `None`.
     pub fn revision(&self) -> Option<u64> {
-        self.revision
+        Some(self.revision)
     }
 
     /// Holds exactly as long as this lock is held.
@@ -190,7 +188,7 @@ impl Queue {
             let join = Txn::new().then(Step::put(key.clone(), value.clone()).lease(lease.id()));
             let deadline = Instant::now() + self.client.options().deadline;
             let revision = match self.client.send_txn(join.level(DurabilityLevel::On)).await {
-                Ok(joined) => (joined.revision != 0).then_some(joined.revision),
+                Ok(joined) => joined.revision,
                 // An outage that outlasts the lease ends this way, because the retry is then refused.
                 Err(ClientError::Unknown { .. }) if Instant::now() < deadline => {
                     lease.revoke().await.map_err(not_acquired)?;

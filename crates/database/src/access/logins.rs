@@ -48,7 +48,7 @@ impl Logins {
     }
 
     pub fn verify_token(&self, view: &NodeView, token: &str) -> Result<Login, TokenProblem> {
-        let key = view.cluster.access.token_key.as_ref().ok_or(TokenProblem::Invalid)?;
+        let key = view.access().token_key.as_ref().ok_or(TokenProblem::Invalid)?;
         self.tokens.verify(key, token, self.now_ms())
     }
 
@@ -58,14 +58,14 @@ impl Logins {
         if !settings.etcd_extend_tokens {
             return self.verify_token(view, token);
         }
-        let key = view.cluster.access.token_key.as_ref().ok_or(TokenProblem::Invalid)?;
+        let key = view.access().token_key.as_ref().ok_or(TokenProblem::Invalid)?;
         self.tokens.verify_and_extend(key, token, self.now_ms(), settings.token_lifetime_ms)
     }
 
     /// Whether access control is on. Fails if this node cannot know that it is off.
     pub fn are_needed(&self) -> Result<bool, RpcError> {
         let view = self.view();
-        if view.cluster.access.enabled { Ok(true) } else { view.check_knows_users(LOGIN).map(|()| false) }
+        if view.access().enabled { Ok(true) } else { view.check_knows_users(LOGIN).map(|()| false) }
     }
 
     /// Returns a token and how long it is valid.
@@ -77,10 +77,10 @@ impl Logins {
     ) -> Result<(Secret, Duration), RpcError> {
         let login = self.prove(from, user, password).await;
         let token = login.and_then(|login| {
-            let cluster = &self.view().cluster;
+            let view = self.view();
             let no_key = || RpcError::not_ready(LOGIN, "it has no key for tokens");
             let (key, lifetime_ms) =
-                (cluster.access.token_key.as_ref().ok_or_else(no_key)?, cluster.settings.token_lifetime_ms);
+                (view.access().token_key.as_ref().ok_or_else(no_key)?, view.cluster.settings.token_lifetime_ms);
             let token = token::sign(key, &login, self.now_ms().saturating_add(lifetime_ms));
             Ok((Secret::new(token), Duration::from_millis(lifetime_ms)))
         });
@@ -106,7 +106,7 @@ impl Logins {
         let wrong =
             || RpcError::new(Reason::Unauthenticated, format!("{LOGIN} is refused: the user or password is wrong"));
         let view = self.view();
-        let (access, ready) = (Arc::clone(&view.cluster.access), view.check_knows_users(LOGIN));
+        let (access, ready) = (Arc::clone(view.access()), view.check_knows_users(LOGIN));
         // A view holds the engine, which a seed may have to replace while this waits.
         drop(view);
         // Without the present users, a right password could look wrong.
@@ -128,7 +128,7 @@ impl Logins {
     pub fn identify(&self, from: &Credentials) -> Result<Option<Identity>, RpcError> {
         const OPERATION: &str = "the request";
         let view = self.view();
-        let access = &view.cluster.access;
+        let access = view.access();
         match from.authenticate(access, false) {
             Ok((name, user, method)) => Ok(Some(Identity { user: name.clone(), roles: user.roles.clone(), method })),
             Err(_) if !access.enabled || (from.login.is_none() && from.name().is_none()) => Ok(None),

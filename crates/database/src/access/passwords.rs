@@ -33,12 +33,21 @@ pub(super) fn random<const N: usize>() -> Result<[u8; N], RpcError> {
     Ok(bytes)
 }
 
+/// A key for tokens that is the same on all servers that know `password`. It is as slow to guess as a hash, and blocks as long.
+pub fn token_key_of(password: &str) -> Result<Secret, RpcError> {
+    hash_with_salt(password, b"understudy tokens")
+}
+
 /// argon2id with OWASP's parameters (19 MiB, two passes, one lane) and a random salt. Blocks for tens of milliseconds.
 pub fn hash_password(password: &str) -> Result<Secret, RpcError> {
+    hash_with_salt(password, &random::<16>()?)
+}
+
+fn hash_with_salt(password: &str, salt: &[u8]) -> Result<Secret, RpcError> {
     if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
         return Err(RpcError::invalid_argument(format!("a password has 1 to {PASSWORD_BYTES_MAX} bytes")));
     }
-    let hash = Argon2::default().hash_password_with_salt(password.as_bytes(), &random::<16>()?);
+    let hash = Argon2::default().hash_password_with_salt(password.as_bytes(), salt);
     let hash = hash.map_err(|error| RpcError::internal(format!("cannot hash the password: {error}")))?;
     Ok(Secret::new(hash.to_string()))
 }

@@ -52,7 +52,7 @@ impl Guard {
         let require = |need: Need<'_>| user_in(view, caller, operation_of(action), need, RequestTarget::Primary);
 
         // Without access control, the keys do not have to be listed.
-        if !view.cluster.access.enabled {
+        if !view.access().enabled {
             require(Need::Writer)?;
             return Ok((Author::ANYONE, None));
         }
@@ -89,7 +89,7 @@ impl Guard {
         if matches!(action, Action::Revoke(_) | Action::Finish { .. })
             && let Some((_, user)) = user
         {
-            author.unwritable = key_set(view.cluster.access.unwritable(user));
+            author.unwritable = key_set(view.access().unwritable(user));
         }
         Ok((author, self.quotas.of(user)))
     }
@@ -127,13 +127,13 @@ impl Guard {
         let mut keys = Vec::new();
         for request in batch {
             let Action::Commit(commit) = &request.action else { return Ok(None) };
-            if view.cluster.access.enabled {
+            if view.access().enabled {
                 keys.extend(keys_of_commit(commit));
             }
         }
 
         // A refusal does not fail the batch, because the caller may still make some of the writes.
-        match check(&view.cluster.access, caller, Need::Keys(&keys)) {
+        match check(view.access(), caller, Need::Keys(&keys)) {
             Ok(user) => Ok(Some(author_of(user))),
             Err(_) => Ok(None),
         }

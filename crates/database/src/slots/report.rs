@@ -56,7 +56,7 @@ impl Database {
         self.guard.admit(caller, OPERATION, Need::Catalog, RequestTarget::Primary, 0)?;
         let primary = self.confirmed_primary(OPERATION, None, None, deadline).await?;
         let mut reports = reports(&primary.engine, primary.timeline, &self.slots.consumers);
-        let allows = |need: Need<'_>| check(&self.view().cluster.access, caller, need).is_ok();
+        let allows = |need: Need<'_>| check(self.view().access(), caller, need).is_ok();
         if !allows(Need::Replication) && !allows(Need::Keys(&[keys_of(&KeyRange::default())])) {
             reports
                 .iter_mut()

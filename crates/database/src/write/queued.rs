@@ -38,7 +38,7 @@ impl Database {
             queued.get_or_insert_with(|| stage(Stage::Queue));
 
             let view = self.view();
-            if checked.replace(view.cluster.access.revision) == Some(view.cluster.access.revision) {
+            if checked.replace(view.access().revision) == Some(view.access().revision) {
                 continue;
             }
             let rights = self.guard.authorize_write(&view, caller, &write.action);

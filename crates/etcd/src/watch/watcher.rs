@@ -51,6 +51,20 @@ impl Watcher {
         revision >= self.start_revision
     }
 
+    /// Removes the first commit from `batch` that lacks previous values which the client wants, and all after it. Returns its
+    /// revision. etcd's API cannot say that they are missing.
+    pub fn cut_incomplete(&self, revisions: &Revisions, batch: &mut Vec<Event>) -> Option<i64> {
+        let is_incomplete = |event: &Event| {
+            let Event::Commit { position, changes, .. } = event else { return false };
+            let lacks = |change: &Change| matches!(change.previous, Previous::Omitted) && self.wants(&change.op);
+            changes.iter().any(lacks) && self.has_begun(revisions.revision(position.lsn))
+        };
+        let first = batch.iter().position(is_incomplete)?;
+        let revision = revisions.revision(batch[first].position().lsn);
+        batch.truncate(first);
+        Some(revision)
+    }
+
     /// The revision and the events of the next answer. `None` if the client gets none.
     pub fn translate(&mut self, revisions: &Revisions, batch: Vec<Event>) -> Option<(i64, Vec<mvccpb::Event>)> {
         let revision = revisions.revision(batch.last()?.position().lsn);

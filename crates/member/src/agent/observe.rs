@@ -156,7 +156,7 @@ impl Agent {
     pub(super) fn report(&mut self, engine: Option<&Engine>, now: Instant) -> NodeReport {
         let (timeout_ms, now_ms) = (self.cluster.settings.primary_timeout_ms, self.table.ms_of(now));
         let primary_heard_ms_ago = millis(self.primary_heard_ago(now));
-        let short_timeout_ms = self.silence.check(&self.cluster.settings, primary_heard_ms_ago, now_ms);
+        let short_timeout_ms = self.silence.check(&self.cluster, primary_heard_ms_ago, now_ms);
         let sealed = self.fencing.promises.sealed;
         let lost = self.table.lost(self.primary_timeout(), now);
         let receiver = self.role.standby().map(|standby| standby.receiver_status(self.node.me.node_id, &self.cluster));
@@ -258,7 +258,7 @@ impl Agent {
         }
         // After the users, because it puts them in force.
         if self.node.view.with(|view| view.is_member) != self.is_member() {
-            self.node.view.send_modify(|view| Arc::make_mut(view).is_member = self.is_member());
+            self.node.change_view(|view| view.is_member = self.is_member());
         }
     }
 
@@ -268,7 +268,7 @@ impl Agent {
         let mut waiting = self.node.mesh.last_replies.waiting();
         waiting.retain(|node, _| self.cluster.members.contains_key(node) && !self.health.runs(*node));
         let fence = self.conditions.fence.clone().filter(|it| it.lasting().is_some() || self.role.primary().is_some());
-        self.node.view.send_replace(Arc::new(NodeView {
+        let mut view = NodeView {
             me: self.node.me.node_id,
             cluster: Arc::clone(&self.cluster),
             is_member: self.is_member(),
@@ -287,7 +287,10 @@ impl Agent {
             fence,
             recovery: None,
             has_lost_users: false,
+            gate: self.node.view.with(|view| view.gate.clone()),
             shown_before: self.storage.shown().and_then(|shown| shown.lacking()),
-        }));
+        };
+        view.lift_gate();
+        self.node.view.send_replace(Arc::new(view));
     }
 }

@@ -72,7 +72,7 @@ pub struct Survivor {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Preview {
     /// The last record of the survivor; `None` if its WAL is missing or cannot be read.
-    pub last: Option<ReachableEnd>,
+    pub last: Option<(TimelineId, ReachableEnd)>,
     /// The error says why the data cannot be recovered, and what is left to do.
     pub intact: Result<IntactPart, String>,
     pub gain: ArchiveGain,
@@ -154,7 +154,7 @@ impl Survivor {
         let (last, intact) = run_blocking(move || (last_record(&dir, &history), find_intact(&dir, &identity))).await;
         let intact = if self.is_witness() { Err(WITNESS.to_owned()) } else { intact };
         let gain = match last {
-            Some(last) => archive.preview(last.lsn, self.identity().segment_size).await,
+            Some((_, last)) => archive.preview(last.lsn, self.identity().segment_size).await,
             None => ArchiveGain {
                 problem: Some("this node has no WAL that it could continue".to_owned()),
                 ..ArchiveGain::default()
@@ -348,7 +348,7 @@ fn find_intact(data_dir: &Path, identity: &Identity) -> Result<IntactPart, Strin
 }
 
 /// Blocks on IO.
-fn last_record(data_dir: &Path, history: &TimelineHistory) -> Option<ReachableEnd> {
+fn last_record(data_dir: &Path, history: &TimelineHistory) -> Option<(TimelineId, ReachableEnd)> {
     let log = open_log(data_dir).ok()?;
     // What the cluster has given up does not become part of the new one.
     let fork = history.end_of(log.history().latest()).unwrap_or(Lsn::MAX);
@@ -357,7 +357,7 @@ fn last_record(data_dir: &Path, history: &TimelineHistory) -> Option<ReachableEn
         if record.end > fork {
             return ControlFlow::Break(());
         }
-        last = Some(ReachableEnd { lsn: record.end, time_us: record.time_us });
+        last = Some((record.position().timeline, ReachableEnd { lsn: record.end, time_us: record.time_us }));
         ControlFlow::Continue(())
     });
     visited.ok().and(last)

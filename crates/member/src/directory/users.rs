@@ -17,6 +17,7 @@ use super::recovery::StandbyOf;
 use super::start::DataDir;
 use crate::node::{NodeConfig, NodeHandles};
 use crate::tasks::Task;
+use crate::view::NodeView;
 
 const BACKOFF: Backoff = Backoff::from_millis(500, 15_000);
 /// A failure becomes a problem when the pause has grown to this, because a new archive takes a moment to begin.
@@ -71,25 +72,20 @@ pub(crate) fn initial(config: &NodeConfig, dir: &DataDir) -> Result<Option<Box<A
     Ok(Some(Box::new(with_new_key(restored.with_admin(Some(admin)))?)))
 }
 
-/// An operator who gives an initial admin to a member of an open cluster may believe that this protects it.
-pub(crate) fn warn_if_still_open(node: &NodeHandles) {
-    if node.config.initial_admin.is_some() && !node.control.state().get().state.access.enabled {
-        tracing::warn!(
-            "ignored initial_admin, because the cluster already exists; access control is off until \"access enable\""
-        );
-    }
-}
-
 impl NodeHandles {
+    pub(crate) fn change_view(&self, change: impl FnOnce(&mut NodeView)) {
+        self.view.send_modify(|view| {
+            let view = Arc::make_mut(view);
+            change(view);
+            view.lift_gate();
+        });
+    }
+
     /// Changes the users in the view, and nothing else.
     pub(crate) fn publish_access(&self, access: &Arc<Access>) {
-        self.view.send_if_modified(|view| {
-            let is_new = !Arc::ptr_eq(&view.cluster.access, access);
-            if is_new {
-                Arc::make_mut(&mut Arc::make_mut(view).cluster).access = Arc::clone(access);
-            }
-            is_new
-        });
+        if !self.view.with(|view| Arc::ptr_eq(&view.cluster.access, access)) {
+            self.change_view(|view| Arc::make_mut(&mut view.cluster).access = Arc::clone(access));
+        }
     }
 }
 

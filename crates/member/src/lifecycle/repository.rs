@@ -125,6 +125,22 @@ pub async fn learn_heirs(
     Ok(())
 }
 
+/// Records in the repository, if the cluster has one, that an operator lets it go on in spite of `dismissed`.
+pub async fn note_dismissal(node: &NodeHandles, dismissed: SystemId) -> Result<(), RepositoryError> {
+    let state = &node.control.state().get().state;
+    if state.settings.archive_url.is_empty() {
+        return Ok(());
+    }
+
+    let repository = Repository::of_state(state, node.config.archive_key_file.as_deref())?;
+    let noting = async {
+        // A clone must not speak for the cluster.
+        repository.any_archive().await.check_history(&state.history).await?;
+        repository.note_successor(dismissed, SuccessorKind::Dismissed).await
+    };
+    repository.impatiently(noting).await
+}
+
 async fn keep_current(node: Arc<NodeHandles>) {
     let subject = |view: &NodeView| {
         let settings = &view.cluster.settings;

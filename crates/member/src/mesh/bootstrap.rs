@@ -25,6 +25,7 @@ use understudy_types::{
     ClusterVersion, NodeId, NodeName, SegmentSize, SystemId, WatchExt, WatchReceiverExt, command_for,
 };
 
+use crate::exposure::Unprotected;
 use crate::mesh::upgrade::check_release;
 use crate::node::NodeHandles;
 
@@ -236,6 +237,7 @@ impl<'a> Bootstrapper<'a> {
     pub async fn wait_for_turn(&mut self) -> Option<BTreeMap<NodeId, String>> {
         let NodeHandles { control, config, machine, .. } = self.node;
         let mut states = control.state();
+        let began = Instant::now();
         while !states.get_and_update().state.is_bootstrapped() && control.is_pristine() {
             if config.initial_cluster.is_empty() {
                 let why = "this node is empty and was started without --initial-cluster and --join; it waits until it replaces a \
@@ -256,6 +258,13 @@ impl<'a> Bootstrapper<'a> {
                 return None;
             }
 
+            if asked_at >= began + self.listening.time
+                && let Err(unprotected) = self.check_founding(&identities)
+            {
+                self.node.failure.send_replace(Some(unprotected.to_string()));
+                return std::future::pending().await;
+            }
+
             match self.listening.hold_back(decide(&config.name, &config.initial_cluster, &identities), asked_at) {
                 Decision::Initialize { members } => return Some(members),
                 Decision::Wait { why } | Decision::Refuse { why } => self.node.report_waiting_to_join(why),
@@ -266,6 +275,15 @@ impl<'a> Bootstrapper<'a> {
             }
         }
         None
+    }
+
+    /// Fails if the `answers` show that this node would found an open cluster, in which it may not run.
+    fn check_founding(&self, answers: &BTreeMap<NodeName, Option<IdentifyAnswer>>) -> Result<(), Unprotected> {
+        let restores = self.is_restored || answers.values().flatten().any(|answer| answer.restores);
+        if restores || cluster_exists(answers) {
+            return Ok(());
+        }
+        self.node.config.exposure.check(&Access::default(), answers.len() > 1)
     }
 }
 

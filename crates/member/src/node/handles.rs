@@ -20,7 +20,6 @@ use super::{NodeConfig, NodeObserver};
 use crate::agent::upstream::Upstream;
 use crate::directory::recovery::Promoter;
 use crate::directory::vanish::WatchedPaths;
-use crate::exposure::tls_mode;
 use crate::machine::Machine;
 use crate::mesh::admission::PeerFilter;
 use crate::mesh::confirmer::Confirmer;
@@ -59,7 +58,7 @@ pub struct NodeHandles {
     /// Locked during a switchover.
     pub switching_over: Mutex<()>,
     /// What failed for good in the WAL or the store.
-    pub(super) failure: watch::Sender<Option<String>>,
+    pub(crate) failure: watch::Sender<Option<String>>,
     pub(crate) paths: WatchedPaths,
     /// Ends the agent.
     pub stop: CancellationToken,
@@ -136,7 +135,9 @@ impl NodeHandles {
             members: state.members.values().map(|member| member.name.to_string()).collect(),
             recovered_from: fenced.map_or(0, |it| it.system_id.get()),
             called_by: self.mesh.foreign_heartbeats.cluster().get(),
-            refuses_access: !self.config.exposure.suits_access(tls_mode(&self.machine.dialer)),
+            refuses_access: self.config.exposure.needs_peer_tls(),
+            needs_users: self.config.exposure.needs_users(),
+            admits_only_admin: self.config.exposure.admits_only_admin(),
         }
     }
 }

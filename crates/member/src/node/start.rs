@@ -9,6 +9,7 @@ use understudy_backup::repository::Repository;
 use understudy_backup::repository::lineage::followed_by;
 use understudy_net::Dialer;
 use understudy_raft::{Control, ControlConfig};
+use understudy_rules::state::ClusterState;
 use understudy_rules::state::rewind::Rewind;
 use understudy_types::data_dir::{CHECKPOINTS, RAFT, State};
 use understudy_types::{FileError, SystemId, WatchExt};
@@ -18,7 +19,7 @@ use crate::directory::identity::DataDirError;
 use crate::directory::lost_raft_state::Loss;
 use crate::directory::recovery::StandbyOf;
 use crate::directory::start::{DataDir, state_of};
-use crate::exposure::tls_mode;
+use crate::exposure::Unprotected;
 use crate::mesh::admission::PeerFilter;
 use crate::view::RecoveryState;
 
@@ -103,6 +104,20 @@ pub(super) fn raft_parent(config: &NodeConfig, loss: Option<&Loss>) -> PathBuf {
     }
 }
 
+/// Goes by what the node knows of its users before it has asked anybody. `stored` is the cluster state in its Raft log.
+fn check_exposure(config: &NodeConfig, data_dir: &DataDir, stored: &ClusterState) -> Result<(), Unprotected> {
+    if stored.members.contains_key(&data_dir.identity().node_id) {
+        return config.exposure.check(&stored.access, stored.members.len() > 1);
+    }
+
+    let has_peers = !config.join.is_empty() || config.initial_cluster.len() > 1;
+    match data_dir.new_cluster() {
+        _ if config.initial_admin.is_some() && !stored.is_bootstrapped() => config.exposure.check_peer_port(has_peers),
+        Some(restored) => config.exposure.check(&restored.access, has_peers),
+        None => Ok(()),
+    }
+}
+
 pub(super) async fn start_raft(
     config: &NodeConfig,
     loss: Option<&Loss>,
@@ -122,9 +137,7 @@ pub(super) async fn start_raft(
     let path = raft_parent(config, loss).join(RAFT);
     private::restrict(&path).map_err(FileError::of("protect", &path)).map_err(DataDirError::from)?;
     let is_new = data_dir.identity().system_id == SystemId::default();
-    let access = control.state().with(|applied| Arc::clone(&applied.state.access));
-    let admin = config.initial_admin.as_ref().filter(|_| is_new);
-    config.exposure.check(tls_mode(dialer), &Arc::unwrap_or_clone(access).with_admin(admin))?;
+    check_exposure(config, data_dir, &control.state().get().state)?;
     // Without its data a node plans no elections. A new cluster has nothing to plan yet.
     control.set_fit_to_lead(is_new);
     Ok(control)

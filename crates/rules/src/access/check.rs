@@ -178,7 +178,7 @@ pub fn check<'a>(
     let (name, user, _) = credentials.authenticate(access, need == Need::Replication)?;
     // INV-RIGHTS. Both walks must admit the call, so that a wide rule still does not let this role read all keys.
     let is_ordinary = !matches!(need, Need::Discovery | Need::Catalog | Need::Replication);
-    if access.strict && is_ordinary && user.has(BuiltIn::Replication) {
+    if is_ordinary && user.has(BuiltIn::Replication) {
         credentials.prove(access, All::Everybody)?;
     }
 
@@ -217,7 +217,7 @@ pub fn check_login<'a>(
         let method = method_if(All::ExceptReplication)?;
         // Some calls go by another rule.
         let takes_password = |all| matches!(method_if(all), Ok(Method::Password | Method::CertOrPassword));
-        let is_useful = takes_password(All::Nobody) || (access.strict && takes_password(All::Everybody));
+        let is_useful = takes_password(All::Nobody) || takes_password(All::Everybody);
         if method == Method::Cert && !is_useful {
             return Err(AccessDenial::Unproved { user: name.clone(), address: from.address, method });
         }

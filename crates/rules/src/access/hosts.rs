@@ -8,8 +8,8 @@
 //! ```
 //!
 //! The first rule that matches decides how the user must be proved. `all` matches neither users with the role `replication` nor
-//! calls that copy the WAL or backups, so that a wide rule does not give the whole database away by accident. With strict
-//! rights, the ordinary calls of such a user must also satisfy the first rule that matches if `all` includes the user.
+//! calls that copy the WAL or backups, so that a wide rule does not give the whole database away by accident. The
+//! ordinary calls of such a user must also satisfy the first rule that matches if `all` includes the user.
 
 use std::fmt;
 use std::net::IpAddr;

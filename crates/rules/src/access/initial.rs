@@ -7,13 +7,21 @@ pub struct InitialAdmin {
     pub name: Name,
     /// A hash. Without it, a new user needs a certificate, and a restored one keeps its password.
     pub password: Option<Secret>,
+    /// Follows from the password, so that all servers that admit [only](Access::only) this admin accept each other's tokens.
+    pub token_key: Option<Secret>,
 }
 
 impl Access {
+    /// Admits nobody but `admin`. These users are never stored, and no stored ones have their revision.
+    pub fn only(admin: Option<&InitialAdmin>) -> Self {
+        let token_key = admin.and_then(|admin| admin.token_key.clone());
+        Self { revision: u64::MAX, enabled: true, token_key, ..Self::default().with_admin(admin) }
+    }
+
     /// These users, which are restored or unused, with `admin` and with access control on. Without an admin, nothing changes.
     #[must_use]
     pub fn with_admin(mut self, admin: Option<&InitialAdmin>) -> Self {
-        let Some(InitialAdmin { name, password }) = admin else { return self };
+        let Some(InitialAdmin { name, password, .. }) = admin else { return self };
         self.strict |= self.is_unused();
         self.enabled = true;
         self.revision += 1;

@@ -289,14 +289,15 @@ fn strict_rights_exempt_only_the_calls_of_replication_from_a_rule_for_all() {
         Need::Keys(&[KeyUse::Read(b"z")]),
         Need::Keys(&[KeyUse::Write(b"z")]),
     ];
-    for (rules, lenient, strict) in [
-        ("host all 10.0.0.0/8 reject\nhost replication all cert", "xxxxxx", "xxx..."),
-        ("host all all password\nhost replication all cert", "xxxxxx", "xxx..."),
-        ("host replication all cert\nhost all all reject", "xxxxxx", "xxxxxx"),
-        ("host all all cert", "......", "......"),
-        ("", "xxxxxx", "xxxxxx"),
+    for (rules, expected) in [
+        ("host all 10.0.0.0/8 reject\nhost replication all cert", "xxx..."),
+        ("host all all password\nhost replication all cert", "xxx..."),
+        ("host replication all cert\nhost all all reject", "xxxxxx"),
+        ("host all all cert", "......"),
+        ("", "xxxxxx"),
     ] {
-        for (is_strict, expected) in [(false, lenient), (true, strict)] {
+        // The stored flag has no effect.
+        for is_strict in [false, true] {
             let user = add_user("both", &["replication", "readwrite"]);
             let access = after(cluster(), [user, set_rules(rules), Change::Strict(is_strict)]);
             let row = needs.map(|need| if check(&access, &certified("both"), need).is_ok() { 'x' } else { '.' });
@@ -344,7 +345,7 @@ fn a_user_who_is_added_again_gets_another_id_once_all_members_know_ids() {
 
 #[test]
 fn the_first_command_closes_a_cluster_with_an_initial_admin() {
-    let admin = InitialAdmin { name: name("root"), password: None };
+    let admin = InitialAdmin { name: name("root"), password: None, token_key: None };
     let command = |version| {
         let ClusterState { system_id, members, segment_size, settings, .. } = new_cluster(3);
         let access = Some(Box::new(Access::default().with_admin(Some(&admin))));
@@ -363,7 +364,8 @@ fn the_first_command_closes_a_cluster_with_an_initial_admin() {
 #[test]
 fn an_initial_admin_is_added_to_restored_users() {
     let restored = after(cluster(), [Change::Enable(false)]);
-    let access = restored.clone().with_admin(Some(&InitialAdmin { name: name("app"), password: Some(hash()) }));
+    let access =
+        restored.clone().with_admin(Some(&InitialAdmin { name: name("app"), password: Some(hash()), token_key: None }));
 
     assert!(access.enabled);
     assert_eq!(access.strict, restored.strict);

@@ -28,7 +28,7 @@ mod qualify;
 mod rank;
 mod rehearsal;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use understudy_types::{Incarnation, Lsn, NodeId, Position, SyncMode};
 
@@ -41,8 +41,8 @@ pub use self::rehearsal::{NoSuccessor, after_failure, check_outranks_primary, la
 use crate::health::assess::{Assessment, Handicap};
 use crate::health::observation::{FetchOrder, NodeReport, WalReport};
 use crate::state::{ClusterState, SyncList};
-use crate::sync::StandbyNames;
 use crate::sync::async_lag::RecentPadding;
+use crate::sync::{StandbyNames, StandbysNeeded, list_of};
 
 /// The reports from which an election is decided, usually [`Assessment::reports`].
 pub type Reports<'a> = BTreeMap<NodeId, &'a NodeReport>;
@@ -273,25 +273,7 @@ pub fn new_sync_list(state: &ClusterState, qualified: &QualifiedReports, winner:
         .filter(|(node, member)| **node != winner && member.is_eligible() && !member.tags.no_sync && has_safe_wal(node))
         .map(|(node, _)| *node)
         .collect();
-    sync_list(state.settings.sync_mode, wanted, members)
-}
-
-/// The sync list for `members`, which all have every acknowledged commit, if `wanted` acknowledgements are configured.
-///
-/// | mode | `wanted` | members | acks |
-/// |---|---|---|---|
-/// | `async`, or `wanted` is 0 | | {} | 0 |
-/// | `preferred` | 2 | {b} | 1 |
-/// | `preferred` | 1 | {} | 0: only the primary is eligible |
-/// | `required` | 2 | {b} | 2: commits wait |
-pub fn sync_list(mode: SyncMode, wanted: u32, members: BTreeSet<NodeId>) -> SyncList {
-    let available = u32::try_from(members.len()).unwrap_or(u32::MAX);
-    match mode {
-        SyncMode::Async => SyncList { mode, members: BTreeSet::new(), acks: 0 },
-        SyncMode::Preferred | SyncMode::Required if wanted == 0 => SyncList { mode, members: BTreeSet::new(), acks: 0 },
-        SyncMode::Preferred => SyncList { mode, acks: wanted.min(available), members },
-        SyncMode::Required => SyncList { mode, acks: wanted, members },
-    }
+    list_of(state.settings.sync_mode, wanted, StandbysNeeded::of(state, winner).acks, members)
 }
 
 /// Whether `report` contains a complete seal for the timeline of the current election.

@@ -10,7 +10,7 @@ use crate::failover::election::rehearse;
 use crate::failover::tolerance::{Shortage, shortage};
 use crate::health::assess::{Assessment, Health};
 use crate::state::{ClusterState, Settings};
-use crate::sync::{StandbyNames, SyncCandidate, wanted_list};
+use crate::sync::{StandbyNames, StandbysNeeded, SyncCandidate, wanted_list};
 
 /// What would happen if all members of a site were lost now, with their disks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,7 +95,7 @@ fn cost(state: &ClusterState, nodes: &Assessment, primary: NodeId, site: &str) -
     let copies = usize::try_from(state.sync.acks).unwrap_or(usize::MAX).min(listed.len());
     Cost {
         outage: shortage.or_else(|| failover_obstacle(state, nodes, &left)),
-        may_lose_commits: state.settings.may_lose_commits() || listed.difference(&left).count() >= copies,
+        may_lose_commits: state.may_lose_commits() || listed.difference(&left).count() >= copies,
     }
 }
 
@@ -148,14 +148,17 @@ fn changes(before: &Settings, after: &Settings) -> Vec<(&'static str, String)> {
 /// The state once `primary` has adapted the sync list to `settings`.
 fn with_settings(state: &ClusterState, nodes: &Assessment, primary: NodeId, settings: Settings) -> ClusterState {
     let names = StandbyNames::parse(&settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
+    let mut state = ClusterState { settings, ..state.clone() };
+    let needed = StandbysNeeded::of(&state, primary);
+
     let standbys = nodes.all_running().filter(|(node, health)| *node != primary && health.takes_wal());
     let nominees = standbys.filter_map(|(node, _)| {
-        let priority = names.priority_of(state.members.get(&node)?, state.site_of(primary))?;
+        let named = names.priority_of(state.members.get(&node)?, state.site_of(primary));
+        let priority = named.or(needed.among.contains(&node).then_some(SyncCandidate::STAND_IN))?;
         Some(SyncCandidate { node, priority, listed: state.sync.members.contains(&node), present: true })
     });
-
-    let sync = wanted_list(settings.sync_mode, &names, nominees.collect());
-    ClusterState { sync, settings, ..state.clone() }
+    state.sync = wanted_list(state.settings.sync_mode, &names, needed.acks, nominees.collect());
+    state
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use understudy_types::{NodeId, SyncMode, TimelineId};
 use crate::failover::election::after_failure;
 use crate::health::assess::{Assessment, Health};
 use crate::state::{ClusterState, majority};
-use crate::sync::StandbyNames;
+use crate::sync::StandbysNeeded;
 use crate::sync::async_lag::{LagLimit, surviving_rule};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -33,19 +33,12 @@ pub fn tolerance(state: &ClusterState, nodes: &Assessment) -> Tolerance {
     let sound = || others().filter(|(node, member)| member.is_eligible() && is(**node, Health::is_sound));
     let has_successor = after_failure(state, nodes).is_ok_and(|next| is(next.winner, Health::is_sound));
     let candidates = if has_successor { sound().count() } else { 0 };
-    let standbys = others()
-        .filter(|(node, member)| member.kind.is_relied_on() && !member.tags.no_sync && is(**node, Health::takes_wal));
+    let standbys = others().filter(|(node, member)| member.may_be_sync_standby() && is(**node, Health::takes_wal));
     let primaries = || sound().map(|(node, _)| *node).chain(primary);
-    let to_spare = match state.settings.sync_mode {
-        SyncMode::Required => {
-            let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
-            let able_beside = |next| names.standbys_of(next, state).filter(|node| nodes.receives_wal(*node)).count();
-            primaries().map(able_beside).min().unwrap_or(0).saturating_sub(acks)
-        }
-        SyncMode::Preferred | SyncMode::Async => usize::MAX,
-    };
-    let for_lag = primaries().filter_map(|next| standbys_for_lag(state, next, |node| nodes.receives_wal(*node)));
-    let to_spare = for_lag.map(|(able, needed)| able.saturating_sub(needed)).fold(to_spare, usize::min);
+    let works = |node: &NodeId| nodes.receives_wal(*node);
+    let needs = |next| [StandbysNeeded::of(state, next).count(works), standbys_for_lag(state, next, works)];
+    let to_spare = primaries().flat_map(needs).flatten().map(|(able, needed)| able.saturating_sub(needed));
+    let to_spare = to_spare.min().unwrap_or(usize::MAX);
     let with_data = if state.sync.mode == SyncMode::Async { candidates } else { acks };
     let for_writes = votes.min(candidates).min(to_spare).min(with_data);
 
@@ -84,9 +77,7 @@ pub enum Shortage {
     Voters { running: usize, all: usize },
     #[error("no node could be the primary")]
     Primary,
-    #[error(
-        "commits would wait for sync standbys, because sync_mode is required (needed: {needed}, running: {running})"
-    )]
+    #[error("commits would wait for sync standbys (needed: {needed}, running: {running})")]
     Standbys { running: usize, needed: usize },
     #[error("commits would wait for standbys, because max_async_lag is set (needed: {needed}, running: {running})")]
     AsyncLag { running: usize, needed: usize },
@@ -100,17 +91,17 @@ pub fn shortage(state: &ClusterState, nodes: &Assessment, left: &BTreeSet<NodeId
         return Some(Shortage::Voters { running, all: voters.len() });
     }
     let works = |node: &NodeId| left.contains(node) && nodes.receives_wal(*node);
-    let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
-    let standbys_of = |primary| names.standbys_of(primary, state).filter(works).count();
     let candidates = state.members.iter().filter(|(node, member)| member.is_eligible() && works(node));
     let primaries: Vec<NodeId> = match state.primary().filter(|primary| works(&primary.node)) {
         Some(primary) => vec![primary.node],
         // The election does not consider the sync rule, so every candidate needs enough standbys.
         None => candidates.map(|(node, _)| *node).collect(),
     };
-    let Some(running) = primaries.iter().copied().map(standbys_of).min() else { return Some(Shortage::Primary) };
-    let needed = usize::try_from(names.wanted_acks()).unwrap_or(usize::MAX);
-    if state.settings.sync_mode == SyncMode::Required && running < needed {
+    if primaries.is_empty() {
+        return Some(Shortage::Primary);
+    }
+    let for_commits = primaries.iter().filter_map(|primary| StandbysNeeded::of(state, *primary).count(works));
+    if let Some((running, needed)) = for_commits.filter(|(running, needed)| running < needed).min() {
         return Some(Shortage::Standbys { running, needed });
     }
     let mut for_lag = primaries.into_iter().filter_map(|primary| standbys_for_lag(state, primary, works));

@@ -208,7 +208,7 @@ fn own_health(state: &ClusterState, node: NodeId, observation: &NodeObservation,
 
     // An election waits for responsive nodes, but must not wait for the primary whose silence has caused it.
     let is_primary = state.primary().is_some_and(|primary| primary.node == node);
-    let may_be_overdue = is_primary && timeout_ms_min(&state.settings).is_some_and(|min_ms| age_ms >= min_ms);
+    let may_be_overdue = is_primary && timeout_ms_min(state).is_some_and(|min_ms| age_ms >= min_ms);
     let is_connected = observation.connected && !observation.refused;
     let is_responsive = is_me || (is_connected && age_ms <= timeout_ms / 2 && !may_be_overdue);
 

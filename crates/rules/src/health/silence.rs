@@ -16,8 +16,6 @@
 //! No invariant depends on this module, which only lets an election begin sooner: an election is safe at any time.
 //! Confirmations, read leases, seals and the sync list use the fixed settings.
 
-use understudy_types::SyncMode;
-
 use crate::failover::election::after_failure;
 use crate::health::assess::{Assessment, Health, Liveness};
 use crate::state::{ClusterState, Settings, majority};
@@ -39,13 +37,14 @@ const JITTER_FADES_MS: u64 = 2 * 60_000;
 /// How long the timeout stays raised after a wrong suspicion.
 const MISTAKE_FADES_MS: u64 = 30 * 60_000;
 
-/// The shortest timeout that `settings` allow; `None` if the timeout is always `primary_timeout`.
+/// The shortest timeout that `state` allows; `None` if the timeout is always `primary_timeout`.
 ///
 /// The result grows with `primary_timeout`, because a lost packet delays heartbeats for a round trip, and operators
 /// match that setting to their round trips.
-pub fn timeout_ms_min(settings: &Settings) -> Option<u64> {
+pub fn timeout_ms_min(state: &ClusterState) -> Option<u64> {
+    let settings = &state.settings;
     // Where a failover loses acknowledged commits, a wrong suspicion costs more than a longer outage.
-    if !settings.adaptive_timeout || settings.may_lose_commits() {
+    if !settings.adaptive_timeout || state.may_lose_commits() {
         return None;
     }
     Some(TIMEOUT_MS_MIN.max(settings.primary_timeout_ms / 4))
@@ -55,10 +54,7 @@ pub fn timeout_ms_min(settings: &Settings) -> Option<u64> {
 /// it would only prolong the outage.
 pub(crate) fn may_elect_early(state: &ClusterState, nodes: &Assessment) -> bool {
     let is_led_by_primary = state.primary().is_some_and(|primary| nodes.raft_leader == Some(primary.node));
-    timeout_ms_min(&state.settings).is_some()
-        && state.sync.mode != SyncMode::Async
-        && !is_led_by_primary
-        && after_failure(state, nodes).is_ok()
+    timeout_ms_min(state).is_some() && !is_led_by_primary && after_failure(state, nodes).is_ok()
 }
 
 /// The silence after which a majority of voters would suspect the primary now, in milliseconds.
@@ -159,7 +155,9 @@ impl SilenceWatch {
 
     /// Returns the present timeout if it is shorter than `primary_timeout`. `silence_ms` is the time since the primary
     /// was last heard. The caller must check every [`CHECK_MS`], or after the planned [pause](Self::pause).
-    pub fn check(&mut self, settings: &Settings, silence_ms: u64, now_ms: u64) -> Option<u64> {
+    pub fn check(&mut self, state: &ClusterState, silence_ms: u64, now_ms: u64) -> Option<u64> {
+        let settings = &state.settings;
+
         // A late check shows that this node itself was delayed.
         let expected_ms = self.pause_ms.take().unwrap_or(CHECK_MS);
         if let Some(checked_at_ms) = self.checked_at_ms {
@@ -172,7 +170,7 @@ impl SilenceWatch {
         }
         self.checked_at_ms = Some(now_ms);
 
-        let timeout_ms = timeout_ms_min(settings)?
+        let timeout_ms = timeout_ms_min(state)?
             .max(self.after_restart.at(now_ms))
             .max(self.after_jitter.at(now_ms))
             .max(self.after_mistake.at(now_ms));

@@ -8,12 +8,12 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use understudy_types::{Generation, NodeId, SyncMode, command_for};
+use understudy_types::{Generation, NodeId, command_for};
 
 use super::verification::{Verdict, pair};
 use crate::health::assess::{Assessment, Health};
 use crate::state::ClusterState;
-use crate::sync::StandbyNames;
+use crate::sync::StandbysNeeded;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reseed {
@@ -87,11 +87,9 @@ pub fn plan(
         })?);
     }
 
-    if !commits_continue(state, nodes, node, successor.unwrap_or(primary)) {
-        return Err(format!(
-            "commits would wait for {name}; start another standby, or run: {}",
-            command_for(state.system_id, "config set sync_mode=preferred")
-        ));
+    let works = |other: &NodeId| *other != node && has_current_data(state, nodes, *other);
+    if !StandbysNeeded::of(state, successor.unwrap_or(primary)).is_met(works) {
+        return Err(format!("commits would wait for {name}; start another standby, or {}", state.how_to_go_on_alone()));
     }
     Ok(Plan { sources, successor })
 }
@@ -123,20 +121,6 @@ fn has_current_data(state: &ClusterState, nodes: &Assessment, node: NodeId) -> b
     has_data && !state.is_delayed(node) && state.leaving != Some(node) && nodes.of(node).is_some_and(Health::takes_wal)
 }
 
-/// Whether `primary` has the standbys that it requires without `node`.
-fn commits_continue(state: &ClusterState, nodes: &Assessment, node: NodeId, primary: NodeId) -> bool {
-    let Ok(names) = StandbyNames::parse(&state.settings.synchronous_standby_names) else { return true };
-    if state.settings.sync_mode != SyncMode::Required || names.is_empty() {
-        return true;
-    }
-
-    let standbys = state.members.iter().filter(|(id, member)| {
-        let is_named = names.priority_of(member, state.site_of(primary)).is_some();
-        is_named && ![node, primary].contains(id) && has_current_data(state, nodes, **id)
-    });
-    standbys.count() as u64 >= u64::from(names.wanted_acks())
-}
-
 /// Ends the order of `node`, which has its new data. It now differs from the members that its sources differ from.
 pub(crate) fn finish(state: &mut ClusterState, node: NodeId) {
     let Some(order) = state.reseed.take_if(|order| order.node == node) else { return };
@@ -165,6 +149,8 @@ pub(crate) fn end_if_impossible(state: &mut ClusterState) {
 
 #[cfg(test)]
 mod tests {
+    use understudy_types::SyncMode;
+
     use super::*;
     use crate::failover::election::fixture::{Scenario, id, ids};
     use crate::members::verification::Verification;

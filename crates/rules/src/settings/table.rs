@@ -25,8 +25,8 @@ cluster_settings! {
     "synchronous_standby_names" => synchronous_standby_names: String = "ANY 1 (*)".to_owned(),
         standby_names();
 
-    /// If too few sync standbys are connected: preferred continues without them as soon as Raft has recorded this,
-    /// required waits; async waits for standbys only beyond max_async_lag
+    /// If too few sync standbys are connected: preferred continues with fewer, but with at least one if two members could be sync
+    /// standbys; required waits; async waits for standbys only beyond max_async_lag
     "sync_mode" => sync_mode: SyncMode = SyncMode::Preferred,
         choice(SyncMode::{Async, Preferred, Required});
 

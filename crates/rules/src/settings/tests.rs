@@ -1,5 +1,7 @@
 use proptest::prelude::*;
 
+use understudy_types::{DurabilityLevel, SyncMode};
+
 use super::*;
 
 /// A valid value of a setting of kind text.

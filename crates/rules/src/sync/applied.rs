@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use understudy_types::{Generation, NodeId, SyncMode, TimelineId};
 
 use super::names::{StandbyNames, StandbyNamesError, SyncMethod};
+use super::need::StandbysNeeded;
 use super::rule::SyncRule;
 use super::status::SyncState;
 use crate::state::{ClusterState, Member, SyncList};
@@ -23,6 +24,8 @@ pub(super) struct AppliedSyncState {
     pub names: Result<StandbyNames, StandbyNamesError>,
     /// The priority of every member with data except the primary. Zero: not named in the setting, `no_sync`, or a non-voter.
     pub candidates: BTreeMap<NodeId, u32>,
+    /// What commits wait for even if no standby is connected. It lacks a member that is to be seeded again.
+    pub needed: StandbysNeeded,
     pub damage_epochs: BTreeMap<NodeId, u64>,
     /// The limit `max_async_lag` and the standbys that count for it; `None` if it is not in force.
     pub async_lag: Option<(LagLimit, SyncRule)>,
@@ -45,8 +48,11 @@ impl AppliedSyncState {
         let priority = |member: &Member| names.as_ref().ok()?.priority_of(member, state.site_of(me));
         let data_members = state.members.iter().filter(|(node, member)| **node != me && member.kind.has_data());
         let is_primary = state.primary().is_some_and(|entry| entry.node == me && entry.switch.timeline == timeline);
+        let mut needed = StandbysNeeded::of(state, me);
+        needed.among.retain(|node| state.leaving != Some(*node) && state.reseed_of(*node).is_none());
         Self {
             me,
+            needed,
             timeline,
             generation: state.generation,
             primary_state: match (is_primary, &state.election) {

@@ -64,7 +64,7 @@
 //! # Which standbys are wanted
 //!
 //! A standby joins the list only if it streams and has acknowledged on this connection, is undamaged, holds data,
-//! matches the setting, and is not `no_sync`, neither by its tag nor by its report. (A node that was restarted with
+//! matches the setting or stands in, and is not `no_sync`, neither by its tag nor by its report. (A node that was restarted with
 //! `no_sync` is removed because of its report, and its tag is changed afterwards.)
 //!
 //! A standby stays on the list while it is connected, even in catchup after a reconnect, unless it starves: WAL is due,
@@ -210,7 +210,7 @@ impl SyncManager {
     }
 
     /// An empty node has taken the address of the standby `node`. Until the standby connects again, it is not wanted on
-    /// the list, even in mode `required`, where the standby would otherwise stay and prevent its own replacement.
+    /// the list, even if commits have to wait, where the standby would otherwise stay and prevent its own replacement.
     pub fn handle_replaced_by_empty_node(&mut self, node: NodeId) {
         if self.emptied.insert(node) {
             self.replan();
@@ -394,16 +394,20 @@ impl SyncManager {
             return self.applied.list.clone();
         }
         match &self.applied.names {
-            Ok(names) => wanted_list(self.applied.mode, names, self.candidates()),
+            Ok(names) => wanted_list(self.applied.mode, names, self.applied.needed.acks, self.candidates()),
             // The setting is checked before it is stored. If the setting is invalid anyway, the list does not change.
             Err(_) => self.applied.list.clone(),
         }
     }
 
-    /// The standbys that the setting names, and that may be on the list now.
+    /// The standbys that the setting names or that could stand in for them, and that may be on the list now.
     fn candidates(&self) -> Vec<SyncCandidate> {
-        let named = self.applied.candidates.iter().filter(|(_, priority)| **priority > 0);
-        named.filter_map(|(node, priority)| self.candidate(*node, *priority)).collect()
+        let candidate = |(node, priority): (&NodeId, &u32)| match *priority {
+            0 if self.applied.needed.among.contains(node) => self.candidate(*node, SyncCandidate::STAND_IN),
+            0 => None,
+            priority => self.candidate(*node, priority),
+        };
+        self.applied.candidates.iter().filter_map(candidate).collect()
     }
 
     /// Describes `node` as a candidate for the list; `None` if the node must not be on the list now.
@@ -421,7 +425,7 @@ impl SyncManager {
             self.is_connected(node) && standby.is_some_and(Standby::is_streaming)
         };
 
-        // Mode `required` may keep a disconnected standby on the list, but only one that can return.
+        // A list that would be too short may keep a disconnected standby, but only one that can return.
         let may_return = listed && !self.emptied.contains(&node);
         if !present && !may_return {
             return None;

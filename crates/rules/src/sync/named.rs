@@ -6,6 +6,7 @@ use std::fmt;
 use understudy_types::SyncMode;
 
 use super::names::StandbyNames;
+use super::need::StandbysNeeded;
 use crate::state::ClusterState;
 
 /// The members cannot satisfy the setting, even if all of them are connected.
@@ -17,6 +18,8 @@ pub struct UnsatisfiedNames {
     pub asked: u32,
     /// The number of members that can acknowledge.
     pub able: u32,
+    /// No member matches, and commits wait for another one.
+    pub has_stand_in: bool,
 }
 
 impl fmt::Display for UnsatisfiedNames {
@@ -33,6 +36,9 @@ impl fmt::Display for UnsatisfiedNames {
         }
         match self.mode {
             SyncMode::Required => f.write_str("; commits wait until the setting or the members change"),
+            SyncMode::Preferred if self.has_stand_in => {
+                f.write_str("; commits wait for one of the other standbys instead")
+            }
             SyncMode::Preferred | SyncMode::Async => {
                 f.write_str("; commits are acknowledged by fewer standbys than configured")
             }
@@ -65,7 +71,8 @@ pub fn unsatisfiable_standby_names(state: &ClusterState) -> Option<UnsatisfiedNa
         }
     };
     let able = u32::try_from(able).unwrap_or(u32::MAX);
-    (able < asked).then_some(UnsatisfiedNames { mode, asked, able })
+    let has_stand_in = able == 0 && state.primary().is_some_and(|it| StandbysNeeded::of(state, it.node).acks > 0);
+    (able < asked).then_some(UnsatisfiedNames { mode, asked, able, has_stand_in })
 }
 
 #[cfg(test)]

@@ -125,7 +125,7 @@ impl StandbyNames {
     /// Standbys that match the same `*` have the same priority.
     pub fn priority_of(&self, member: &Member, site: &str) -> Option<u32> {
         let tags = &member.tags;
-        if !member.kind.is_relied_on() || tags.no_sync {
+        if !member.may_be_sync_standby() {
             return None;
         }
         let place = self.names.iter().position(|name| match name {

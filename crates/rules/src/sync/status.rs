@@ -125,13 +125,13 @@ pub enum SyncWait {
     Connection {
         node: NodeId,
     },
-    /// In mode `required` this lasts until standbys connect, in the other modes until the list has changed.
+    /// This lasts until the list has changed, or until standbys connect if commits [need](super::StandbysNeeded) them.
     TooFew {
         /// How many sync standbys are required.
         wanted: u32,
         /// How many of them are connected.
         present: u32,
-        /// The mode of the wanted list.
+        /// The setting `sync_mode`.
         mode: SyncMode,
     },
 }

@@ -1,18 +1,19 @@
 //! The wanted sync list, which results from the setting, the mode and the connected standbys.
 //!
-//! | setting | mode | connected | listed, but disconnected | wanted |
-//! |---|---|---|---|---|
-//! | `ANY 1 (*)` | preferred | b, c | | 1 of {b, c} |
-//! | `ANY 2 (*)` | preferred | b | c | 1 of {b} |
-//! | `ANY 1 (*)` | preferred | | b | 0 of {}: the primary alone |
-//! | `FIRST 1 (b, c)` | preferred | b, c | | 1 of {b}; c is potential |
-//! | `ANY 2 (*)` | required | b | c | 2 of {b, c} |
-//! | `ANY 2 (*)` | required | b | | 2 of {b}: commits wait |
-//! | any | async | b, c | | 0 of {} |
+//! | setting | mode | [needed](super::need) | connected | listed, but disconnected | wanted |
+//! |---|---|---|---|---|---|
+//! | `ANY 1 (*)` | preferred | 1 | b, c | | 1 of {b, c} |
+//! | `ANY 2 (*)` | preferred | 1 | b | c | 1 of {b} |
+//! | `ANY 1 (*)` | preferred | 1 | | b | 1 of {b}: commits wait |
+//! | `ANY 1 (*)` | preferred | 0 | | b | 0 of {}: the primary alone |
+//! | `FIRST 1 (b, c)` | preferred | 1 | b, c | | 1 of {b}; c is potential |
+//! | `FIRST 1 (b)` | preferred | 1 | c | b | 1 of {c}, which stands in |
+//! | `ANY 2 (*)` | required | 2 | b | c | 2 of {b, c} |
+//! | `ANY 2 (*)` | required | 2 | b | | 2 of {b}: commits wait |
+//! | any | async | 0 | b, c | | 0 of {} |
 //!
-//! In mode `required`, a disconnected standby stays on the list while fewer standbys are connected than required.
-//! Removing it would not help any commit, but the standby could no longer be promoted, although it has everything that
-//! was acknowledged.
+//! A disconnected standby stays on the list while fewer standbys are connected than needed. Removing it would not help any
+//! commit, but the standby could no longer be promoted, although it has everything that was acknowledged.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +26,7 @@ use crate::state::SyncList;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SyncCandidate {
     pub node: NodeId,
-    /// The priority by the setting; 1 is the highest.
+    /// The priority by the setting; 1 is the highest. [`Self::STAND_IN`] if the setting does not name it.
     pub priority: u32,
     /// Whether it is on the current list.
     pub listed: bool,
@@ -35,30 +36,59 @@ pub(crate) struct SyncCandidate {
 }
 
 impl SyncCandidate {
+    /// The priority of a standby that counts only while no named one is present.
+    pub const STAND_IN: u32 = u32::MAX;
+
     /// Of standbys with equal priority (`*`), those on the list are preferred, so that the list changes less often.
     fn rank(&self) -> (bool, u32, bool, NodeId) {
         (!self.present, self.priority, !self.listed, self.node)
     }
 }
 
-pub(crate) fn wanted_list(mode: SyncMode, names: &StandbyNames, mut nominees: Vec<SyncCandidate>) -> SyncList {
-    if mode == SyncMode::Async || names.is_empty() {
-        return SyncList { mode, members: BTreeSet::new(), acks: 0 };
+/// `needed` is [`StandbysNeeded::acks`](super::StandbysNeeded::acks).
+pub(crate) fn wanted_list(
+    mode: SyncMode,
+    names: &StandbyNames,
+    needed: u32,
+    mut nominees: Vec<SyncCandidate>,
+) -> SyncList {
+    let has_named = nominees.iter().any(|nominee| nominee.present && nominee.priority != SyncCandidate::STAND_IN);
+    if has_named {
+        nominees.retain(|nominee| nominee.priority != SyncCandidate::STAND_IN);
     }
     nominees.sort_unstable_by_key(SyncCandidate::rank);
-    let asked = usize::try_from(names.wanted_acks()).expect("32 bits fit into a word");
+
     let present = nominees.iter().filter(|nominee| nominee.present).count();
-    let keeps_disconnected = mode == SyncMode::Required && present < asked;
+    let keeps_disconnected = u32::try_from(present).is_ok_and(|present| present < needed);
     let candidates = if keeps_disconnected { nominees.len() } else { present };
     let chosen = match names.method() {
-        SyncMethod::First => candidates.min(asked),
+        SyncMethod::First => candidates.min(usize::try_from(names.wanted_acks()).expect("32 bits fit into a word")),
         SyncMethod::Any => candidates,
     };
-    let members: BTreeSet<NodeId> = nominees.iter().take(chosen).map(|nominee| nominee.node).collect();
-    let acks = match mode {
-        SyncMode::Required => names.wanted_acks(),
-        SyncMode::Preferred | SyncMode::Async => u32::try_from(asked.min(members.len())).expect("at most 32 bits"),
-    };
+
+    // Only the needed acknowledgements wait for standbys that are away, or that the setting does not name.
+    let asked = if has_named { names.wanted_acks() } else { needed };
+    list_of(mode, asked, needed, nominees.iter().take(chosen).map(|nominee| nominee.node).collect())
+}
+
+/// The list of `members`, if the setting has `asked` for so many acknowledgements, and commits wait for `needed` in any case.
+///
+/// | mode | asked | needed | members | list |
+/// |---|---|---|---|---|
+/// | `async` | | 0 | | 0 of {} |
+/// | `preferred` | 2 | 1 | {b} | 1 of {b} |
+/// | `preferred` | 1 | 0 | {} | 0 of {}: only the primary is eligible |
+/// | `preferred` | 1 | 1 | {} | 1 of {}, recorded as `required`: commits wait |
+/// | `required` | 2 | 2 | {b} | 2 of {b}: commits wait |
+pub(crate) fn list_of(mode: SyncMode, asked: u32, needed: u32, members: BTreeSet<NodeId>) -> SyncList {
+    if mode == SyncMode::Async || asked == 0 {
+        return SyncList { mode, members: BTreeSet::new(), acks: 0 };
+    }
+
+    let available = u32::try_from(members.len()).unwrap_or(u32::MAX);
+    let acks = asked.min(available).max(needed);
+    // Raft's `apply` accepts a list with too few members only in this mode.
+    let mode = if acks > available { SyncMode::Required } else { mode };
     SyncList { mode, members, acks }
 }
 
@@ -84,9 +114,28 @@ mod tests {
 
     fn wanted(mode: SyncMode, names: &str, nominees: &[SyncCandidate]) -> (u32, Vec<u64>) {
         let names = StandbyNames::parse(names).expect("a setting");
-        let list = wanted_list(mode, &names, nominees.to_vec());
+        let needed = if mode == SyncMode::Required { names.wanted_acks() } else { 0 };
+        let list = wanted_list(mode, &names, needed, nominees.to_vec());
         assert_eq!(list.mode, mode, "the mode is stored with the list");
         (list.acks, list.members.iter().map(|node| node.get()).collect())
+    }
+
+    #[test]
+    fn mode_preferred_keeps_the_one_standby_that_it_needs() {
+        let wanted = |names: &str, nominees: &[SyncCandidate]| {
+            let list = wanted_list(SyncMode::Preferred, &StandbyNames::parse(names).unwrap(), 1, nominees.to_vec());
+            (list.mode, list.acks, list.members.iter().map(|node| node.get()).collect::<Vec<_>>())
+        };
+        let stand_ins = [C, D].map(|node| streams(node, SyncCandidate::STAND_IN));
+        let beside = |named| [&[named][..], &stand_ins].concat();
+
+        assert_eq!(
+            wanted("ANY 2 (*)", &[disconnected(B, 1), disconnected(C, 1)]),
+            (SyncMode::Preferred, 1, vec![B, C])
+        );
+        assert_eq!(wanted("ANY 1 (*)", &[]), (SyncMode::Required, 1, vec![]));
+        assert_eq!(wanted("ANY 2 (b)", &beside(disconnected(B, 1))), (SyncMode::Preferred, 1, vec![C, D]));
+        assert_eq!(wanted("ANY 2 (b)", &beside(streams(B, 1))), (SyncMode::Preferred, 1, vec![B]));
     }
 
     #[test]

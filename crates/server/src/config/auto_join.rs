@@ -17,6 +17,7 @@ impl ServerConfig {
             ("restore_from", restores, "auto_join", self.auto_join),
             ("restore_from", restores, "initial_cluster", has_list),
             ("restore_intent", self.restore_intent.is_some(), "restore_from", restores),
+            ("restore_allow_data_loss", self.restore_allow_data_loss, "restore_from", restores),
             ("restore_to_time", self.restore_to_time.is_some(), "restore_from", restores),
             ("restore_to_name", self.restore_to_name.is_some(), "restore_from", restores),
         ] {
@@ -58,6 +59,7 @@ impl ServerConfig {
             key_file: self.archive_key_file.clone(),
             target: target.unwrap_or(Target::End),
             intent: if self.turns_archive_off() { Some(Intent::Copy) } else { self.restore_intent },
+            accepts_loss: self.restore_allow_data_loss,
             method: RestoreMethod::RestoreFrom,
             ..Request::everything(url.to_string())
         };

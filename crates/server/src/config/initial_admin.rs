@@ -1,6 +1,6 @@
 //! The first admin of a new cluster.
 
-use understudy_database::access::hash_password;
+use understudy_database::access::{hash_password, token_key_of};
 use understudy_rules::access::InitialAdmin;
 use understudy_subscriber::source::read_password;
 
@@ -18,12 +18,11 @@ impl ServerConfig {
         }
     }
 
-    /// Blocks while it reads and hashes the password. A node of a cluster does not read the file, so it may be deleted.
+    /// Blocks while it reads and hashes the password. Once the node belongs to a cluster, the file may be deleted.
     pub(crate) fn load_initial_admin(&self, belongs_to_cluster: bool) -> Result<Option<InitialAdmin>, ConfigError> {
         let Some(name) = self.initial_admin.clone() else { return Ok(None) };
-        let Some(path) = self.initial_admin_password_file.as_ref().filter(|_| !belongs_to_cluster) else {
-            return Ok(Some(InitialAdmin { name, password: None }));
-        };
+        let admin = InitialAdmin { name, password: None, token_key: None };
+        let Some(path) = &self.initial_admin_password_file else { return Ok(Some(admin)) };
 
         let invalid = |why: String| ConfigError::Value {
             name: PASSWORD_FILE.to_owned(),
@@ -31,8 +30,16 @@ impl ServerConfig {
             text: path.display().to_string(),
             why,
         };
-        let password = read_password(path).map_err(|error| invalid(error.to_string()))?;
+        let password = match read_password(path) {
+            Ok(password) => password,
+            Err(error) if belongs_to_cluster => {
+                tracing::info!(%error, "initial_admin has no password on this server");
+                return Ok(Some(admin));
+            }
+            Err(error) => return Err(invalid(error.to_string())),
+        };
         let hash = hash_password(&password).map_err(|error| invalid(error.to_string()))?;
-        Ok(Some(InitialAdmin { name, password: Some(hash) }))
+        let token_key = token_key_of(&password).map_err(|error| invalid(error.to_string()))?;
+        Ok(Some(InitialAdmin { password: Some(hash), token_key: Some(token_key), ..admin }))
     }
 }

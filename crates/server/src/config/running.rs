@@ -7,10 +7,10 @@ use understudy_admin::ServerSettings;
 use understudy_api::v1;
 use understudy_member::exposure::Exposure;
 use understudy_net::tls::ServerTls;
-use understudy_rules::access::Access;
+use understudy_rules::state::ClusterState;
 use understudy_types::WatchExt;
 
-use super::{RELOADED, SERVER_SETTINGS, ServerConfig, ServerSetting};
+use super::{ListenAddress, RELOADED, SERVER_SETTINGS, ServerConfig, ServerSetting};
 
 /// The configuration in use, which SIGHUP may change.
 pub(crate) struct RunningConfig(pub watch::Receiver<Arc<ServerConfig>>);
@@ -24,15 +24,32 @@ impl ServerSettings for RunningConfig {
         rows(&self.0.get())
     }
 
-    fn check_file(&self, access: &Access, tls: Option<&ServerTls>) -> Result<(), String> {
+    fn check_file(&self, cluster: &ClusterState, tls: Option<&ServerTls>) -> Result<(), String> {
         let next = self.0.get().reload().map_err(|errors| errors.to_string())?;
         if let (Some(present), Ok(Some(next))) = (tls, next.load_tls()) {
             next.check_may_replace(present).map_err(|error| error.to_string())?;
         }
 
-        let (peer_port, allow_open_peer_port) = (next.peer_listen.is_beyond_loopback(), next.allow_open_peer_port);
-        let exposure = Exposure { peer_port, allow_open_peer_port, ..Exposure::default() };
-        exposure.check(next.tls_mode, access).map_err(|error| error.to_string())
+        // A node that does not know its cluster yet starts in any case.
+        if cluster.members.is_empty() {
+            return Ok(());
+        }
+        next.exposure().check(&cluster.access, cluster.members.len() > 1).map_err(|error| error.to_string())
+    }
+}
+
+impl ServerConfig {
+    /// The exposure as far as the addresses tell it, before they are resolved.
+    pub(crate) fn exposure(&self) -> Exposure {
+        Exposure {
+            client_port: [&self.listen].into_iter().chain(&self.etcd_listen).any(ListenAddress::is_beyond_loopback),
+            peer_port: self.peer_listen.is_beyond_loopback(),
+            http_port: self.http_listen.iter().any(ListenAddress::is_beyond_loopback),
+            tls_mode: self.tls_mode,
+            has_initial_admin: self.initial_admin.is_some(),
+            allow_open: self.allow_open,
+            allow_open_peer_port: self.allow_open_peer_port,
+        }
     }
 }
 

@@ -181,8 +181,12 @@ server_settings! {
     etcd_advertise: String = "", Address, "host:port, for example node-1:2379",
         advertised, String::clone;
 
-    /// Whether this server runs with access control although its peer port listens beyond loopback without requiring TLS, so that
-    /// whoever reaches this port bypasses users and roles
+    /// Whether this server serves everybody while access control is off, although it listens beyond loopback or has initial_admin
+    allow_open: bool = "false", Switch, "true or false",
+        switch, ToString::to_string;
+
+    /// Whether this server runs with access control although its peer port does not require TLS, so that whoever reaches this port
+    /// bypasses users and roles
     allow_open_peer_port: bool = "false", Switch, "true or false",
         switch, ToString::to_string;
 
@@ -275,10 +279,14 @@ server_settings! {
         |text| optional(text, |text| repository(text, &mut Vec::new()).map_err(Some)),
         |url| url.as_ref().map_or_else(String::new, ToString::to_string);
 
-    /// With restore_from: whether the new cluster is a copy, which never affects the old one, or replaces and fences it
+    /// Required by restore_from: whether the new cluster is a copy, which never affects the old one, or replaces and fences it
     restore_intent: Option<Intent> = "", Text, "copy or replace",
         |text| optional(text, |text| choose(text, &[Intent::Copy, Intent::Replace], Intent::as_str).ok_or(None)),
         |intent| intent.map_or("", Intent::as_str).to_owned();
+
+    /// With restore_from: replaces the old cluster although the new one may lack later commits, as --allow-data-loss does
+    restore_allow_data_loss: bool = "false", Switch, "true or false",
+        switch, ToString::to_string;
 
     /// With restore_from: the time up to which commits are restored; by default all are
     restore_to_time: Option<i64> = "", Text, "a time with its zone, such as \"2026-12-17T07:15:00Z\"",
@@ -321,8 +329,8 @@ server_settings! {
     archive_cleanup_command: Option<String> = "", Text, "a shell command, such as remove-wal-before %r",
         command, |command| command.clone().unwrap_or_default();
 
-    /// The first admin of a new cluster, which then has access control from its first moment; the same on every node; ignored once
-    /// the cluster exists
+    /// The first admin of a new cluster, which then has access control from its first moment; the same on every node; in an open
+    /// cluster, the only user that this server admits
     initial_admin: Option<Name> = "", Text, "the name of a user",
         |text| optional(text, plain),
         |name| name.as_ref().map_or_else(String::new, ToString::to_string);
@@ -374,10 +382,11 @@ server_settings! {
     on_role_change: String = "", Text, "a shell command, such as logger \"%n is %r\"",
         |text| Ok(text.to_owned()), String::clone;
 
-    /// Whether this server runs shell commands; if not, it reports archive_command and on_role_change as a problem, refuses to set
-    /// archive_command, and does not start with restore_command or archive_cleanup_command
-    allow_shell_commands: bool = "true", Switch, "true or false",
-        switch, ToString::to_string;
+    /// With true, a call may set archive_command, or the password file of a subscription; with false, this server runs no shell
+    /// command and reads no such file; by default, it uses those that are stored or in its own configuration
+    allow_shell_commands: Option<bool> = "", Switch, "true or false",
+        |text| optional(text, switch),
+        |allows| allows.map_or_else(String::new, |allows| allows.to_string());
 
     /// Commits never wait for this node
     no_sync: bool = "false", Switch, "true or false",

@@ -99,7 +99,7 @@ fn the_commands_of_a_standby_need_an_archive_and_a_shell() {
     let message = error_after(|c| {
         c.initial_cluster.clear();
         c.standby_of = Some("file:///mnt/backups".parse().expect("a URL"));
-        (c.restore_command, c.allow_shell_commands) = (Some("true".to_owned()), false);
+        (c.restore_command, c.allow_shell_commands) = (Some("true".to_owned()), Some(false));
     });
     assert!(message.contains("allow_shell_commands is false"), "{message}");
 }

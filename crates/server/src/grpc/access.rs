@@ -78,7 +78,7 @@ fn access_to_wire(access: &Access) -> v1::ShowAccessResponse {
     });
     v1::ShowAccessResponse {
         enabled: access.enabled,
-        strict_rights: access.strict,
+        strict_rights: true,
         password_matches: None,
         users: users.collect(),
         roles: built_in.into_iter().chain(own).collect(),
@@ -138,7 +138,8 @@ impl v1::access_server::Access for AccessService {
     }
 
     async fn set_strict_rights(&self, request: Request<v1::SetStrictRightsRequest>) -> Changed {
-        self.change(request, |request| Ok(Change::Strict(request.strict))).await
+        let refusal = || RpcError::invalid_argument("rights are always strict; grant the role what it needs");
+        self.change(request, |request| request.strict.then_some(Change::Strict(true)).ok_or_else(refusal)).await
     }
 
     async fn add_user(&self, request: Request<v1::AddUserRequest>) -> Changed {

@@ -47,7 +47,7 @@ impl Port for ClientPort {
 /// Refuses a caller who proves no user before the request takes any memory. The called method makes the full check.
 fn identify<B>(logins: &Logins, method: &Method, request: &Request<B>) -> Result<Caller, RpcError> {
     let view = logins.view();
-    let access = &view.cluster.access;
+    let access = view.access();
     let credentials = credentials(logins, &view, request).ok_or_else(unknown_caller_error)?;
     note_caller(access, &credentials);
 

@@ -183,6 +183,6 @@ impl v1::sites_server::Sites for ClusterService {
     }
 
     async fn unfence(&self, request: Request<v1::UnfenceRequest>) -> Result<Response<v1::UnfenceResponse>, Status> {
-        Ok(Response::new(self.admin.unfence(&caller(&request)?, &request.into_inner().successor).await?))
+        Ok(Response::new(self.admin.unfence(&caller(&request)?, request.into_inner()).await?))
     }
 }

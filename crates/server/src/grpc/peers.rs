@@ -16,6 +16,7 @@ use tonic::Status;
 use tonic::body::Body;
 use understudy_front::admission::{Entry, Port};
 use understudy_front::methods::{Method, Peers};
+use understudy_member::exposure::Exposure;
 use understudy_member::node::NodeHandles;
 use understudy_member::view::NodeView;
 use understudy_net::listen::Remote;
@@ -78,20 +79,26 @@ impl IdentityCheck for Members {
 #[derive(Clone)]
 pub struct PeerPort {
     members: Arc<Members>,
+    exposure: Exposure,
     pub view: watch::Receiver<Arc<NodeView>>,
 }
 
 impl PeerPort {
     pub fn new(node: &NodeHandles) -> Self {
         let members = Members { control: node.control.clone(), me: node.me.node_id, my_name: node.config.name.clone() };
-        Self { members: Arc::new(members), view: node.view.subscribe() }
+        Self { members: Arc::new(members), exposure: node.config.exposure, view: node.view.subscribe() }
     }
 
     pub fn check_sender(&self, peers: Peers, request: &Request<Body>) -> Result<PeerIdentity, Status> {
         check_target(request.headers(), self.members.me, &self.members.my_name)?;
 
         let name = match Remote::of(request.extensions()) {
-            Some(Remote { is_tls: false, .. }) => return Ok(PeerIdentity::default()),
+            Some(Remote { is_tls: false, .. }) => {
+                let is_admitted =
+                    self.exposure.check_plain_peer(&self.view.get(), &self.members.control.state().get().state);
+                is_admitted.map_err(|why| Status::permission_denied(format!("{}: {why}", self.members.my_name)))?;
+                return Ok(PeerIdentity::default());
+            }
             Some(Remote { subject: Some(Subject::Member(name)), .. }) => name.clone(),
             Some(_) | None => return Err(Status::permission_denied("the peer port needs a member's certificate")),
         };

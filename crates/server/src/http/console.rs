@@ -126,7 +126,7 @@ pub fn start(
 
 impl Console {
     fn has_users(&self) -> bool {
-        self.node.view.with(|view| view.cluster.access.enabled)
+        self.node.view.with(|view| view.access().enabled)
     }
 
     /// With users, their roles decide.

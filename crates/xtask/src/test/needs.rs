@@ -116,7 +116,7 @@ impl Provider {
             "last release" => self.pass("UNDERSTUDY_LAST_RELEASE", releases::last_server(self.profile)?),
 
             "Docker" => {
-                program("docker-compose", "version")?;
+                self.pass("UNDERSTUDY_COMPOSE", conda(prerequisites::compose()?)?);
                 image::base(self.docker.insert(Docker::provide()?))?;
             }
             "systemd" => image::build_machine(self.docker()?)?,

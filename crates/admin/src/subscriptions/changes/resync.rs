@@ -72,6 +72,7 @@ impl Subscriptions {
         let refused = |why: String| change.refused(DONE, &why);
 
         let connection = connection.unwrap_or_else(|| present.connection.clone());
+        source::check_given(&connection, Some(&present.connection), &self.node.config)?;
         let client = source::connect(&connection, &self.node.config).await?;
         let (source, listed) = change.identify(&client, &connection).await.map_err(refused)?;
         let slot = self.slot_at(source, &change.name, &catalog).map_err(refused)?;

@@ -28,7 +28,7 @@ fn plan_of(selection: &Selection, records: &[DecodedRecord], start: Bytes, bytes
 fn plan_with(options: v1::UndoOptions, prefix: &'static str) -> Plan {
     let keys = KeyRange::prefix(prefix.into());
     let selection = Selection { until: Lsn::MAX, user: "x".into(), keys, ..Selection::default() };
-    Plan::new(Arc::new(Order { selection, options, published: KeySet::EMPTY, sources: None }), Bytes::new(), usize::MAX)
+    Plan::new(Arc::new(Order { selection, options, ..Order::default() }), Bytes::new(), usize::MAX)
 }
 
 /// Where the key goes back to, or why not.

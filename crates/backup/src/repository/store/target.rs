@@ -33,8 +33,12 @@ impl Target {
             let cluster = beneath.iter().take(2).rposition(|part| part.as_ref().parse::<SystemId>().is_ok());
             for (index, part) in beneath.into_iter().enumerate() {
                 target = target.join(part);
+                let dir = FilePath::new("/").join(target.as_ref());
                 if Some(index) <= cluster {
-                    private::create_dir(&FilePath::new("/").join(target.as_ref()))?;
+                    private::create_dir(&dir)?;
+                }
+                if Some(index) == cluster {
+                    private::close_once(&dir);
                 }
             }
             std::io::Result::Ok(Self { location: target, directory: Some((opened, depth)) })

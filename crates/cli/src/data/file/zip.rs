@@ -85,9 +85,7 @@ mod tests {
     #[test]
     fn only_an_archive_with_one_file_is_read() {
         assert_eq!(read(zip(&["a", "__MACOSX/._a"])).unwrap(), "content");
-        for (names, hint) in
-            [(&["a", "b"][..], "\"a\", \"b\""), (&["a", "xl/workbook.xml"], "as CSV"), (&[], "without")]
-        {
+        for (names, hint) in [(&["a", "b"][..], "\"a\", \"b\""), (&[], "without")] {
             let error = read(zip(names)).unwrap_err().to_string();
             assert!(error.contains(hint), "{error}");
         }

@@ -61,7 +61,7 @@ mod tests {
         open_compressed(&snapshot).unwrap().read_exact_at(&mut found, 0).unwrap();
         assert_eq!(found, snapshot);
 
-        for (content, hint) in [(&b""[..], "empty"), (b"{}\n", "text"), (b"BZh9", "bzip2"), (b"PGDMP", "PostgreSQL")] {
+        for (content, hint) in [(&b""[..], "empty"), (b"{}\n", "`load` reads JSON"), (b"BZh9", "not a snapshot")] {
             let error = open_compressed(content).unwrap_err().to_string();
             assert!(error.contains(hint), "{error}");
         }

@@ -55,7 +55,7 @@ Formats:
           what \\copy writes as text or as CSV: a header that names key and value, or just these two columns
   consul  the output of consul kv export
 
-A JSON record with ttl_ms expires that many milliseconds after it is loaded.
+A record with ttl_ms expires that many milliseconds after it is loaded.
 
 Use key_base64 or value_base64 for bytes that are not text. A file may be UTF-8 or UTF-16, and compressed by gzip,
 zstd or zip. Dumps and compressed files are checked before anything is loaded, or at their end if they come through a pipe.

@@ -116,17 +116,18 @@ struct Columns {
     width: usize,
     key: Column,
     value: Column,
-    /// The index of `ttl_ms`, if that is loaded.
+    /// The index of `ttl_ms`.
     ttl: Option<usize>,
 }
 
 impl Csv {
     /// Reads the header, at which `input` stands.
     pub fn new(input: &mut Input, dialect: Dialect, is_named: bool) -> Result<Self, LoadError> {
-        let mut rows = Rows::new(dialect);
+        let style = if is_named && dialect.style == Style::Unknown { Style::Quoted } else { dialect.style };
+        let mut rows = Rows::new(Dialect { style, ..dialect });
         let line = input.line();
         let header = rows.next(input)?.map(|row| row.cells).unwrap_or_default();
-        Ok(Self { rows, columns: Columns::new(input, &header, line, dialect.style)?, has_header: true, is_named })
+        Ok(Self { rows, columns: Columns::new(input, &header, line)?, has_header: true, is_named })
     }
 
     /// A table of psql with the key and the value as its only columns.
@@ -153,6 +154,7 @@ impl Csv {
     pub fn next(&mut self, input: &mut Input) -> Result<Option<ParsedRecord>, LoadError> {
         let mut record = self.next_record(input);
         if let Err(LoadError::Malformed { what, .. }) = &mut record
+            && !what.ends_with(psql::ADVICE)
             && matches!(self.rows.dialect, Dialect { separator: b'\t', style: Style::Unknown, .. })
         {
             *what = format!("{what}; {}", psql::ADVICE);
@@ -177,7 +179,7 @@ impl Csv {
 
             if ["key", "value"].iter().all(|name| Column::find(&cells, name).is_ok()) {
                 if begins_file {
-                    self.columns = Columns::new(input, &cells, line, self.rows.dialect.style)?;
+                    self.columns = Columns::new(input, &cells, line)?;
                     continue;
                 }
                 input.warn(line, "this row looks like a header, and is loaded as a record");
@@ -206,16 +208,12 @@ impl Csv {
 }
 
 impl Columns {
-    fn new(input: &mut Input, header: &StringRecord, line: u64, style: Style) -> Result<Self, LoadError> {
+    fn new(input: &mut Input, header: &StringRecord, line: u64) -> Result<Self, LoadError> {
         let find = |name| Column::find(header, name).map_err(|what| input.malformed(line, what));
         let (key, value) = (find("key")?, find("value")?);
         let width = used_width(header);
 
-        let mut ttl = header.iter().position(|title| title.trim().eq_ignore_ascii_case("ttl_ms"));
-        if ttl.take_if(|_| !style.is_psql()).is_some() {
-            input.warn(line, "the keys never expire; --format psql-csv or psql loads the column ttl_ms");
-        }
-
+        let ttl = header.iter().position(|title| title.trim().eq_ignore_ascii_case("ttl_ms"));
         let loaded = [Some(key.index), Some(value.index), ttl];
         let ignored = header.iter().take(width).enumerate().filter(|(index, _)| !loaded.contains(&Some(*index)));
         let ignored: Vec<String> = ignored.map(|(_, title)| format!("\"{}\"", title.trim())).collect();
@@ -226,7 +224,7 @@ impl Columns {
     }
 
     fn ttl(&self, cells: &StringRecord) -> Result<Option<Duration>, String> {
-        let text = self.ttl.and_then(|index| cells.get(index)).filter(|text| !text.is_empty());
+        let text = self.ttl.and_then(|index| cells.get(index)).map(str::trim).filter(|text| !text.is_empty());
         text.map(parse_ttl).transpose()
     }
 

@@ -9,9 +9,8 @@ use crate::args::{Span, Ttl, parse_lease_ttl};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The command runs without a shell, and finds its fencing token in UNDERSTUDY_FENCING_REVISION. The one in
-UNDERSTUDY_FENCING_TOKEN can go back after a restore. If the lock may be lost, the command and its descendants
-get SIGTERM and then SIGKILL.
+The command runs without a shell, and finds its fencing token in UNDERSTUDY_FENCING_TOKEN, and also in
+UNDERSTUDY_FENCING_REVISION. If the lock may be lost, the command and its descendants get SIGTERM and then SIGKILL.
 
 Exit codes: that of the command, or 128 + N after signal N; 3 somebody else has the lock; 1 the lock may be
 lost, or another failure; 126 the command cannot be run; 127 it does not exist.

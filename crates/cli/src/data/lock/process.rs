@@ -69,19 +69,11 @@ pub struct Process {
 
 impl Process {
     /// Must be called on the main thread: the kernel kills the command when the thread that has started it ends.
-    pub fn start(
-        binary: &OsString,
-        arguments: &[OsString],
-        fencing_token: u64,
-        revision: Option<u64>,
-    ) -> io::Result<Self> {
+    pub fn start(binary: &OsString, arguments: &[OsString], fencing_token: u64) -> io::Result<Self> {
         let mut command = Command::new(binary);
-        command.args(arguments).env(variable::FENCING_TOKEN, fencing_token.to_string());
-        match revision {
-            Some(revision) => command.env(variable::FENCING_REVISION, revision.to_string()),
-            // It may be that of an outer lock.
-            None => command.env_remove(variable::FENCING_REVISION),
-        };
+        command.args(arguments);
+        command
+            .envs([variable::FENCING_TOKEN, variable::FENCING_REVISION].map(|name| (name, fencing_token.to_string())));
 
         let parent = getpid();
         set_child_subreaper(Some(parent))?;
@@ -183,9 +175,9 @@ mod tests {
     #[tokio::test]
     async fn the_exit_code_is_that_of_a_shell() {
         for (script, code) in
-            [("exit $UNDERSTUDY_FENCING_TOKEN", 42), ("exit $UNDERSTUDY_FENCING_REVISION", 43), ("kill -TERM $$", 143)]
+            [("exit $UNDERSTUDY_FENCING_TOKEN", 42), ("exit $UNDERSTUDY_FENCING_REVISION", 42), ("kill -TERM $$", 143)]
         {
-            let mut process = Process::start(&"sh".into(), &["-c".into(), script.into()], 42, Some(43)).unwrap();
+            let mut process = Process::start(&"sh".into(), &["-c".into(), script.into()], 42).unwrap();
             assert_eq!(process.wait().await.unwrap(), code);
         }
     }

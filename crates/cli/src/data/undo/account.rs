@@ -155,8 +155,7 @@ impl UndoSummary {
         Ok(())
     }
 
-    fn print_consequences(&self, has_writes: bool) {
-        let is_whole = self.options.whole_commits;
+    fn print_consequences(&self) {
         let cut = self.plan.as_ref().map_or(0, |plan| plan.cut_commits);
         if self.remaining > 0 {
             let keys = counted(self.remaining, "key");
@@ -165,9 +164,6 @@ impl UndoSummary {
         if cut > 0 {
             let commits = counted(cut, "commit");
             print_note(format!("warning: the selected keys are only a part of {commits}; the other writes stay"));
-        }
-        if self.remaining + cut > 0 && has_writes && !is_whole {
-            print_note("note: this can split a transaction; --whole-commits takes back all keys of a commit or none");
         }
 
         if self.leased > 0 {
@@ -198,7 +194,7 @@ impl UndoSummary {
         let begun = self.begun.map(Position::from);
         let apply_command = self.command().filter(|_| !self.applies);
         let undo_command = begun.map(|first| self.undo_command(first));
-        self.print_consequences(has_writes);
+        self.print_consequences();
         let has_unlisted = restored.max(deleted) > EXAMPLES_MAX && !self.lists_all;
         let unlisted = if has_unlisted { "  and more; --all-keys lists all\n" } else { "" };
 

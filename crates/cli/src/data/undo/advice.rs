@@ -70,6 +70,7 @@ impl UndoAdvice {
             include_subscribed,
             include_not_streaming,
             whole_commits,
+            split_commits,
             skip_unknown,
             values: _,
         } = options;
@@ -77,6 +78,7 @@ impl UndoAdvice {
         words.extend(include_subscribed.then_some(" --include-subscribed"));
         words.extend(include_not_streaming.then_some(" --include-not-streaming"));
         words.extend(whole_commits.then_some(" --whole-commits"));
+        words.extend(split_commits.then_some(" --split-commits"));
         words.extend(skip_unknown.then_some(" --skip-unknown"));
         command_for(&self.reach.system_id, words + " --apply --fail-if-incomplete")
     }
@@ -136,6 +138,7 @@ mod tests {
                 include_locks: index == 0,
                 include_subscribed: index == 1,
                 whole_commits: index == 2,
+                split_commits: index == 1,
                 skip_unknown: index == 3,
                 include_not_streaming: index == 4,
                 values: false,

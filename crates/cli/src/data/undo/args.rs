@@ -53,6 +53,9 @@ pub struct UndoArgs {
     /// Take each commit back atomically with all its keys, or not at all
     #[arg(long)]
     pub whole_commits: bool,
+    /// Take back the other keys of a commit of which a later write keeps some; this can split a transaction
+    #[arg(long, conflicts_with = "whole_commits")]
+    pub split_commits: bool,
     /// If the old state of some keys is not known any more, restore the others
     #[arg(long)]
     pub skip_unknown: bool,
@@ -70,13 +73,21 @@ pub struct UndoArgs {
 impl UndoArgs {
     pub fn options(&self) -> v1::UndoOptions {
         let Self {
-            include_locks, include_subscribed, include_not_streaming, whole_commits, skip_unknown, values, ..
+            include_locks,
+            include_subscribed,
+            include_not_streaming,
+            whole_commits,
+            split_commits,
+            skip_unknown,
+            values,
+            ..
         } = *self;
         v1::UndoOptions {
             include_locks,
             include_subscribed,
             include_not_streaming,
             whole_commits,
+            split_commits,
             skip_unknown,
             values,
         }

@@ -156,13 +156,9 @@ pub enum AccessCommand {
     Enable,
     /// Let everybody do everything again; users, roles and host rules are kept
     Disable,
-    /// Check the present grants for leases and prepared transactions, and all host rules for the role replication, as a new
-    /// cluster does
-    Strict {
-        /// Return to the rights of a cluster that was created before cluster version 9
-        #[arg(long)]
-        off: bool,
-    },
+    /// Make the rights strict on members of 0.6.0; in later releases they always are
+    #[command(hide = true)]
+    Strict,
     /// Replace all host rules, which say who may connect from where, and with which proof
     SetHosts {
         /// One rule a line, TYPE WHO ADDRESS METHOD; - is standard input; a file without a rule restores the default rules

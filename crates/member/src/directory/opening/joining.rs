@@ -66,7 +66,6 @@ impl DataOpener {
             node.stop_serving.clone().run_until_cancelled_owned(lost_raft_state::keep_peers(Arc::clone(node))),
         );
         crate::lifecycle::spawn(node);
-        users::warn_if_still_open(node);
         tokio::spawn(regain::serve(Arc::clone(node)));
         if config.kind.has_data() {
             tokio::spawn(users::keep_stored(Arc::clone(node)));

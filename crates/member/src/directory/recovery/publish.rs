@@ -23,7 +23,7 @@ use super::CHECK_INTERVAL;
 use crate::directory::users::new_token_key;
 use crate::node::NodeHandles;
 use crate::tasks::Task;
-use crate::view::{NodeSeen, NodeView, RecoveryState};
+use crate::view::{NodeSeen, RecoveryState};
 
 impl NodeHandles {
     /// Puts the users of the restored data in force. The key for tokens exists only in this process; `ends_tokens` replaces it.
@@ -89,10 +89,6 @@ impl NodeHandles {
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
-    }
-
-    pub(super) fn change_view(&self, change: impl FnOnce(&mut NodeView)) {
-        self.view.send_modify(|view| change(Arc::make_mut(view)));
     }
 
     /// Publishes the timelines of the old cluster, before any WAL of a new one is applied. The node appears as the only

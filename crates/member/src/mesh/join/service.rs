@@ -15,7 +15,7 @@ use understudy_rules::state::command::{Command, Outcome, Rejection};
 use understudy_types::text::{KEEP_OLD_DIRECTORY, shown};
 use understudy_types::{ClusterVersion, Feature, NodeId, NodeName, WatchExt, WatchReceiverExt, command_for};
 
-use crate::exposure::OpenPeerPort;
+use crate::exposure::Unprotected;
 use crate::mesh::bootstrap::{identify, kind_of, tags_of};
 use crate::node::NodeHandles;
 
@@ -40,6 +40,9 @@ impl JoinService {
         address: &str,
         is_allowed: impl Fn(&ClusterState) -> Result<(), RpcError>,
     ) -> Result<String, Status> {
+        let is_admitted =
+            self.node.config.exposure.check_plain_peer(&self.node.view.get(), &self.node.control.state().get().state);
+        is_admitted.map_err(|why| Status::invalid_argument(format!("on {}: {why}", self.node.config.name)))?;
         let identity = self.identify(address).await?;
         if identity.address != address {
             return Err(Status::invalid_argument(format!(
@@ -170,9 +173,8 @@ fn check_identity(state: &ClusterState, identity: &IdentifyResponse) -> Result<N
             state.version
         )));
     }
-    if state.access.enabled && identity.refuses_access {
-        return Err(Status::invalid_argument(format!("on the new node: {OpenPeerPort}")));
-    }
+    Unprotected::check_applicant(state, identity)
+        .map_err(|unprotected| Status::invalid_argument(format!("on the new node: {unprotected}")))?;
     if !identity.empty {
         return Err(Status::invalid_argument(
             "the data directory of the new node is not empty; keep it, and start the node with another, empty one",

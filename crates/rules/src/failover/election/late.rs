@@ -1,7 +1,7 @@
 //! An election that has lasted `primary_timeout` no longer waits for a fetch that it can do without. On a thin link, a fetch
 //! may take minutes, in which the cluster has no primary.
 
-use understudy_types::{Lsn, NodeId, SyncMode};
+use understudy_types::{Lsn, NodeId};
 
 use super::{
     BlockedElection, Criterion, Decision, NotWinner, Reports, decide_without, decide_without_unreachable, may_promote,
@@ -44,9 +44,7 @@ pub fn decide_late(
 
     // Where ordinary commits wait for no standby, this WAL has acknowledged ones. A primary that is stopped in order waits
     // until it has handed all of its WAL over.
-    let may_be_acknowledged =
-        state.sync.mode == SyncMode::Async || state.settings.may_lose_commits() || state.access.has_local_default();
-    if may_be_acknowledged || reports.iter().any(|(node, report)| is_source(*node) && report.is_stopping) {
+    if state.may_lose_commits() || reports.iter().any(|(node, report)| is_source(*node) && report.is_stopping) {
         return Ok(decision);
     }
 
@@ -57,6 +55,8 @@ pub fn decide_late(
 #[cfg(test)]
 mod tests {
     use understudy_types::DurabilityLevel;
+
+    use understudy_types::SyncMode;
 
     use super::*;
     use crate::access::{Access, User};

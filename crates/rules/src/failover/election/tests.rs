@@ -8,7 +8,7 @@ use understudy_types::{Lsn, SyncMode, TimelineId};
 use super::fixture::{Scenario, entry, id, ids, new_cluster, report};
 use super::{
     Criterion, Decision, NotWinner, UnmetCondition, decide, decide_without_unreachable, keep_primary_end, may_promote,
-    primary_end, successor, sync_list,
+    primary_end, successor,
 };
 use crate::health::assess::Handicap;
 use crate::health::observation::{NodeReport, Seal};
@@ -566,7 +566,8 @@ fn the_new_list_contains_only_nodes_with_all_wal_up_to_f() {
 #[test]
 fn the_acknowledgements_of_the_new_list_follow_mode_and_setting() {
     let show = |mode, wanted, members: &[u64]| {
-        let list = sync_list(mode, wanted, super::fixture::ids(members));
+        let needed = if mode == SyncMode::Required { wanted } else { 0 };
+        let list = crate::sync::list_of(mode, wanted, needed, super::fixture::ids(members));
         (list.acks, list.members.len())
     };
     assert_eq!(show(SyncMode::Async, 2, &[2, 3]), (0, 0));

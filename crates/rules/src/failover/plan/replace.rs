@@ -4,7 +4,7 @@
 //! next primary would have the same problem and would be replaced again, while the present one may still answer reads, or be the
 //! only node with all acknowledged commits.
 
-use understudy_types::{NodeId, SyncMode};
+use understudy_types::NodeId;
 
 use super::suspect::Suspicion;
 use crate::failover::election::{primary_end, rehearse, successor};
@@ -14,7 +14,7 @@ use crate::health::observation::StreamState;
 use crate::health::slow_disk::faster_standbys;
 use crate::members::sources::{Trust, trust};
 use crate::state::ClusterState;
-use crate::sync::StandbyNames;
+use crate::sync::StandbysNeeded;
 use crate::sync::async_lag::{LagLimit, surviving_rule};
 
 /// How long after a promotion a primary is not replaced for lack of space, in milliseconds. The election has just
@@ -57,8 +57,7 @@ pub(super) fn preferred_successor(state: &ClusterState, nodes: &Assessment, faul
 /// The election does not wait for a slow seal, so it must not be one that can lose acknowledged commits.
 fn may_leave_slow_disk(state: &ClusterState) -> bool {
     let is_wanted = state.settings.slow_disk_failover && state.settings.automatic_failover;
-    let may_lose_commits = state.sync.mode == SyncMode::Async || state.settings.may_lose_commits();
-    is_wanted && !may_lose_commits
+    is_wanted && !state.may_lose_commits()
 }
 
 struct Case<'a> {
@@ -113,28 +112,23 @@ impl Case<'_> {
     fn would_have_standbys(&self, next: NodeId) -> bool {
         let could_stream = |node: &NodeId| *node != self.primary && self.nodes.is_ready_standby(*node);
         let suits_lag = standbys_for_lag(self.state, next, could_stream).map(|(able, needed)| able >= needed);
-        let is_needed = match self.state.settings.sync_mode {
-            SyncMode::Required => {
-                let standbys = self.names().standbys_of(next, self.state).filter(could_stream).count();
-                standbys >= usize::try_from(self.acks_needed()).unwrap_or(usize::MAX) && suits_lag != Some(false)
-            }
-            // Without `max_async_lag`, the primary goes on alone, unless it cannot learn from Raft that the sync list has changed.
-            SyncMode::Preferred | SyncMode::Async => {
-                suits_lag.unwrap_or_else(|| self.health.has(Handicap::BehindInRaft))
-            }
+        let suits_commits =
+            StandbysNeeded::of(self.state, next).count(could_stream).map(|(able, needed)| able >= needed);
+        let would_help = match (suits_commits, suits_lag) {
+            // The primary goes on alone, unless it cannot learn from Raft that the sync list has changed.
+            (None, None) => self.health.has(Handicap::BehindInRaft),
+            _ => suits_commits != Some(false) && suits_lag != Some(false),
         };
-        is_needed && could_stream(&next)
+        would_help && could_stream(&next)
     }
 
-    fn names(&self) -> StandbyNames {
-        StandbyNames::parse(&self.state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty())
-    }
-
+    /// Only displayed.
     fn acks_needed(&self) -> u32 {
-        if self.state.settings.sync_mode != SyncMode::Required && LagLimit::in_force(self.state).is_some() {
-            return surviving_rule(self.state, self.primary).acks;
+        match StandbysNeeded::of(self.state, self.primary).acks {
+            0 if LagLimit::in_force(self.state).is_some() => surviving_rule(self.state, self.primary).acks,
+            0 => self.state.sync.acks.max(1),
+            needed => needed,
         }
-        self.names().wanted_acks().max(self.state.sync.acks)
     }
 
     fn suspicion(&self, fault: Handicap) -> Suspicion {

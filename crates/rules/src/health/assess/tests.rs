@@ -148,12 +148,12 @@ impl World {
         let (settings, now_ms, heartbeats) = (&self.state.settings, self.now_ms, self.nodes[&PRIMARY].runs());
         for node in self.nodes.values_mut().filter(|node| node.runs()) {
             let Some(gap_ms) = node.contacts.get(&PRIMARY).and_then(|it| it.age_ms(now_ms)) else { continue };
-            node.silence.check(settings, gap_ms - CHECK_MS, now_ms - CHECK_MS);
+            node.silence.check(&self.state, gap_ms - CHECK_MS, now_ms - CHECK_MS);
             if heartbeats {
                 node.silence.on_heartbeat(settings, gap_ms, now_ms);
             }
             node.healthy.peers.short_timeout_ms =
-                node.silence.check(settings, if heartbeats { 0 } else { gap_ms }, now_ms);
+                node.silence.check(&self.state, if heartbeats { 0 } else { gap_ms }, now_ms);
         }
     }
 

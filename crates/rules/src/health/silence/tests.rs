@@ -6,7 +6,7 @@ const MINUTE_MS: u64 = 60_000;
 
 /// A node that observes the primary.
 struct Observer {
-    settings: Settings,
+    state: ClusterState,
     watch: SilenceWatch,
     now_ms: u64,
     heard_at_ms: u64,
@@ -18,7 +18,14 @@ struct Observer {
 impl Observer {
     fn new() -> Self {
         let (settings, watch) = (Settings::of_new_cluster(), SilenceWatch::default());
-        Self { settings, watch, now_ms: 0, heard_at_ms: 0, has_suspected: false, mistakes: 0 }
+        Self {
+            state: ClusterState { settings, ..ClusterState::default() },
+            watch,
+            now_ms: 0,
+            heard_at_ms: 0,
+            has_suspected: false,
+            mistakes: 0,
+        }
     }
 
     fn calm() -> Self {
@@ -30,9 +37,9 @@ impl Observer {
     /// Returns the timeout.
     fn check(&mut self) -> u64 {
         let silence_ms = self.now_ms - self.heard_at_ms;
-        let short_ms = self.watch.check(&self.settings, silence_ms, self.now_ms);
+        let short_ms = self.watch.check(&self.state, silence_ms, self.now_ms);
         self.has_suspected |= short_ms.is_some_and(|short_ms| (short_ms..990).contains(&silence_ms));
-        short_ms.unwrap_or(self.settings.primary_timeout_ms)
+        short_ms.unwrap_or(self.state.settings.primary_timeout_ms)
     }
 
     fn silence_for(&mut self, ms: u64) {
@@ -45,7 +52,7 @@ impl Observer {
     fn heartbeat_after(&mut self, ms: u64) -> u64 {
         self.silence_for(ms);
         self.mistakes +=
-            u32::from(self.watch.on_heartbeat(&self.settings, self.now_ms - self.heard_at_ms, self.now_ms));
+            u32::from(self.watch.on_heartbeat(&self.state.settings, self.now_ms - self.heard_at_ms, self.now_ms));
         self.heard_at_ms = self.now_ms;
         self.check()
     }
@@ -96,7 +103,8 @@ fn a_real_failure_is_neither_jitter_nor_a_wrong_suspicion() {
 fn the_lower_bound_follows_the_settings() {
     let with = |name: &str, value: &str| {
         let changes = [(name.to_owned(), value.to_owned())].into();
-        timeout_ms_min(&crate::settings::apply_changes(&Settings::of_new_cluster(), &changes).expect("valid"))
+        let settings = crate::settings::apply_changes(&Settings::of_new_cluster(), &changes).expect("valid");
+        timeout_ms_min(&ClusterState { settings, ..ClusterState::default() })
     };
     assert_eq!(["500ms", "1s", "10s"].map(|value| with("primary_timeout", value)), [250, 250, 2_500].map(Some));
     for (name, value) in [("adaptive_timeout", "off"), ("sync_mode", "async"), ("default_durability", "local")] {

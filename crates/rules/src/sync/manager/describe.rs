@@ -68,7 +68,7 @@ impl SyncManager {
         let wanted = self.wanted_sync_list();
         let present = self.connected_of(&wanted.members);
         if present < wanted.acks {
-            waits.push(SyncWait::TooFew { wanted: wanted.acks, present, mode: wanted.mode });
+            waits.push(SyncWait::TooFew { wanted: wanted.acks, present, mode: self.applied.mode });
         }
         waits
     }

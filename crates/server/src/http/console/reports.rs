@@ -53,7 +53,7 @@ struct ForMonitors {
 impl Console {
     /// A page asks for what it might show, which must not fill the audit log with refusals.
     fn allows(&self, caller: &Caller, need: Need<'_>) -> bool {
-        access::check(&self.node.view.get().cluster.access, caller, need).is_ok()
+        access::check(self.node.view.get().access(), caller, need).is_ok()
     }
 }
 

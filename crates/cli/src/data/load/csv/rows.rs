@@ -26,9 +26,9 @@ pub struct Dialect {
 /// What has written a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
-    /// Read as CSV, with a warning if it looks like [`Self::PsqlText`].
+    /// Read as CSV, up to the first row that looks like [`Self::PsqlText`].
     Unknown,
-    /// The header has quotes, so it is CSV.
+    /// The header has quotes, or `--format` says that it is CSV.
     Quoted,
     PsqlText,
     PsqlCsv,
@@ -84,7 +84,9 @@ impl Rows {
                 return Ok(Some(Row { line, cells: psql::cells(&text, separator, input, line)?, begins_file }));
             }
             if style == Style::Unknown && psql::is_misread(&text, separator) {
-                input.warn(line, &format!("backslashes are kept and quotes are removed, as in CSV; {}", psql::ADVICE));
+                let what =
+                    "the backslashes or quotes of this row can be read in two ways; for CSV or TSV, give --format csv";
+                return Err(input.malformed(line, format!("{what}; {}", psql::ADVICE)));
             }
 
             let text = input.utf8(text, line)?;

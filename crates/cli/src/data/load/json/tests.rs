@@ -89,7 +89,6 @@ fn records_are_read_in_any_layout() {
         r#"[{"key":"a","value":"1"}] [] [ {"Key" : "b", "VALUE" : "ü",}, ]"#,
         r#"{"key":"a","value":"1","version":{"lsn":7,"timeline":1}} {"key_base64":"Yg==","value":"ü","version":{}}"#,
         r#"{"key":"a","key_base64":null,"value":"1"} {"key":null,"key_base64":"Yg==","value":null,"value_base64":"w7w="}"#,
-        "[null,\"YQ==\",\"1\",null]\n[\"b\",null,\"ü\",null]",
     ] {
         assert_eq!(pairs(text), ["a=1", "b=ü"], "{text}");
     }
@@ -145,7 +144,6 @@ fn an_invalid_record_is_reported_with_its_line() {
         ("nonsense", "expected {\"key\""),
         (r#"[{"key":"a","value":1}"#, "it ends where `,` or `]` is expected"),
         (r#"[{"key":"a","value":1},{"key":"b"}]"#, "in the record at column 24: missing field `value`"),
-        (r#"["a","b"]"#, "not objects with `key` and `value`"),
         (r#"{"kvs":[{"key":"a!"}]}"#, "the key is not base64"),
         (r#"{"kvs":[{"key":"YQ=="}]"#, "the input is incomplete"),
         (r#"{"header":{"revision":1},"members":[]}"#, "expected the output of `etcdctl get -w json`"),

@@ -1,0 +1,107 @@
+//! The standbys without which a primary acknowledges no commit. Whoever asks "would commits have to wait?" asks here, and not
+//! for the mode.
+//!
+//! | mode | other members that could be sync standbys | commits wait for |
+//! |---|---|---|
+//! | `required` | | as many named standbys as the setting says |
+//! | `preferred` | two or more | one of them, named or not |
+//! | `preferred` | fewer | none |
+//! | `async`, or no names | | none |
+//!
+//! So a cluster that could keep every commit on two disks through the loss of a standby always does. A smaller one would stop
+//! with its only standby, which is what mode `required` is for.
+
+use std::collections::BTreeSet;
+
+use understudy_types::{NodeId, SyncMode, command_for};
+
+use super::names::StandbyNames;
+use crate::state::ClusterState;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct StandbysNeeded {
+    /// How many of `among` must have a commit. Zero if the primary goes on alone.
+    pub acks: u32,
+    pub among: BTreeSet<NodeId>,
+}
+
+impl StandbysNeeded {
+    /// What `primary` needs, whether it is the primary now or would be the next one.
+    pub fn of(state: &ClusterState, primary: NodeId) -> Self {
+        // An invalid setting is rejected when it is made.
+        let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
+        match state.settings.sync_mode {
+            SyncMode::Required => {
+                Self { acks: names.wanted_acks(), among: names.standbys_of(primary, state).collect() }
+            }
+            SyncMode::Preferred if !names.is_empty() => {
+                let others =
+                    state.members.iter().filter(|(node, _)| **node != primary && state.leaving != Some(**node));
+                let among: BTreeSet<NodeId> =
+                    others.filter(|(_, member)| member.may_be_sync_standby()).map(|(node, _)| *node).collect();
+                if among.len() >= 2 { Self { acks: 1, among } } else { Self::default() }
+            }
+            SyncMode::Preferred | SyncMode::Async => Self::default(),
+        }
+    }
+
+    /// How many of the standbys work, and how many commits need; `None` if they need none.
+    pub fn count(&self, works: impl Fn(&NodeId) -> bool) -> Option<(usize, usize)> {
+        let needed = usize::try_from(self.acks).unwrap_or(usize::MAX);
+        (needed > 0).then(|| (self.among.iter().copied().filter(works).count(), needed))
+    }
+
+    /// Whether commits go on if only the standbys for which `works` holds take WAL.
+    pub fn is_met(&self, works: impl Fn(&NodeId) -> bool) -> bool {
+        self.count(works).is_none_or(|(working, needed)| working >= needed)
+    }
+}
+
+impl ClusterState {
+    /// What an operator can do while commits wait for standbys that do not come. Completes "start a standby, or ...".
+    pub fn how_to_go_on_alone(&self) -> String {
+        let command = command_for(self.system_id, "config set synchronous_standby_names=''");
+        format!("accept that commits are on one disk only, until you set the names again: {command}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failover::election::fixture::{Scenario, id, ids};
+    use crate::state::MemberKind;
+
+    fn need(cluster: Scenario) -> StandbysNeeded {
+        StandbysNeeded::of(&cluster.state, id(1))
+    }
+
+    #[test]
+    fn a_default_cluster_of_three_needs_any_one_standby() {
+        let one_of_both = StandbysNeeded { acks: 1, among: ids(&[2, 3]) };
+        assert_eq!(need(Scenario::new(3)), one_of_both);
+        assert_eq!(need(Scenario::new(3).names("FIRST 2 (n2)")), one_of_both);
+    }
+
+    #[test]
+    fn a_cluster_with_one_possible_standby_or_without_names_needs_none() {
+        let mut leaving = Scenario::new(3);
+        leaving.state.leaving = Some(id(3));
+        for cluster in [
+            Scenario::new(1),
+            Scenario::new(3).member(3, |n3| n3.kind = MemberKind::Witness),
+            Scenario::new(3).member(3, |n3| n3.kind = MemberKind::NonVoter),
+            Scenario::new(3).member(3, |n3| n3.tags.no_sync = true),
+            Scenario::new(3).names(""),
+            Scenario::new(3).mode(SyncMode::Async),
+            leaving,
+        ] {
+            assert_eq!(need(cluster), StandbysNeeded::default());
+        }
+    }
+
+    #[test]
+    fn mode_required_needs_the_named_standbys() {
+        let cluster = Scenario::new(5).names("ANY 2 (n2, n3)").mode(SyncMode::Required);
+        assert_eq!(need(cluster), StandbysNeeded { acks: 2, among: ids(&[2, 3]) });
+    }
+}
