@@ -263,15 +263,13 @@ fn a_default_durability_belongs_to_one_user_and_lasts_until_it_is_removed() {
 }
 
 #[test]
-fn older_members_never_see_a_default_durability() {
+fn a_default_durability_is_stored_only_if_it_is_set() {
     let command = |level| Command::ChangeAccess {
         revision: 0,
         change: set_durability(level),
         author: String::new(),
         token_key: hash(),
     };
-    let allows = |level, version| command(level).check_version(ClusterVersion::new(version)).is_ok();
-    assert_eq!([allows(None, 7), allows(LOCAL, 7), allows(LOCAL, 8)], [true, false, true]);
     let stored = serde_json::to_string(&(command(None), cluster())).unwrap();
     assert!(!stored.contains("durability"), "{stored}");
     let access = after(cluster(), [set_durability(LOCAL)]);
@@ -322,10 +320,6 @@ fn only_a_cluster_that_is_created_with_version_9_begins_with_strict_rights() {
         assert!(matches!(apply(&mut state, &raise), Outcome::Applied { .. }));
         let stored: ClusterState = serde_json::from_str(&serde_json::to_string(&state).unwrap()).unwrap();
         assert_eq!(stored.access.strict, is_strict);
-
-        let change = Change::Strict(true);
-        let command = Command::ChangeAccess { revision: 0, change, author: String::new(), token_key: hash() };
-        assert_eq!(command.check_version(version).is_ok(), is_strict);
     }
 }
 
@@ -352,7 +346,6 @@ fn the_first_command_closes_a_cluster_with_an_initial_admin() {
         let segment_size = segment_size.unwrap();
         Command::Bootstrap { system_id, members, segment_size, settings, version, origin: None, access }
     };
-    assert!(command(ClusterVersion::new(8)).check_version(ClusterVersion::FIRST).is_err());
 
     let mut state = ClusterState::default();
     apply(&mut state, &command(ClusterVersion::NEWEST));

@@ -346,3 +346,5 @@ pub(crate) mod fixture;
 mod oracle_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod transcript_tests;

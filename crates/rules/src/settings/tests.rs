@@ -44,7 +44,7 @@ fn the_table_has_each_setting_once_with_a_description() {
 fn only_the_settings_of_the_oldest_supported_version_need_no_feature() {
     // Nodes of 0.6.0 reject other settings. If they rejected a change that newer nodes apply, the cluster states would differ.
     let oldest = SETTINGS.iter().filter(|setting| setting.feature.is_none()).count();
-    assert_eq!(oldest, 43, "a new setting needs a feature");
+    assert_eq!(oldest, 41, "a new setting needs a feature");
 }
 
 /// A valid value that differs from the default of a new cluster.

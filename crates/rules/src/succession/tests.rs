@@ -11,7 +11,6 @@ fn verdicts(evidence: &Evidence, accepts_loss: bool, has_target: bool) -> String
         Verdict::Ask => 'a',
         Verdict::Wait => 'w',
         Verdict::GoOn { successor_kind, is_complete, warnings } => {
-            assert_eq!(warnings.iter().any(|(_, text)| text.starts_with("neither")), intent.is_none());
             for finding in &evidence.findings {
                 let may_be_outranked = matches!(finding.0, Guess | LastSeen) && (is_complete || has_target);
                 assert_eq!(warnings.contains(finding), !may_be_outranked, "{finding:?}");
@@ -34,30 +33,30 @@ fn verdicts(evidence: &Evidence, accepts_loss: bool, has_target: bool) -> String
 
 #[test]
 fn each_method_intent_and_kind_of_evidence_has_its_verdict() {
-    const GO: &str = "--f --f -pf -pp";
-    const WHOLE: &str = "--F --F -FF -pp";
+    const GO: &str = "-xf -xf -xf -xp";
+    const WHOLE: &str = "-xF -xF -FF -xp";
     for (handover, seconds, kind, plain, with_accepted_loss, with_target) in [
         (Impossible, 0, None, GO, GO, GO),
-        (Unasked, 0, None, "--a --a -pa -pp", GO, GO),
+        (Unasked, 0, None, "-xa -xa -xa -xp", GO, GO),
         (Unasked, 12, None, GO, GO, GO),
-        (Asked, 11, None, "--w --w -ww -pp", GO, GO),
+        (Asked, 11, None, "-xw -xw -ww -xp", GO, GO),
         (Asked, 12, Some(LastSeen), GO, GO, GO),
-        (Answered, 29, None, "--w --w -ww -pp", GO, GO),
-        (Answered, 30, None, "--x --x -xx -pp", GO, GO),
-        (Demoted, 29, Some(Guess), "--w --w -ww -xx", "--w --w -ww -pp", GO),
-        (Demoted, 30, None, "--x --x -xx -pp", GO, GO),
+        (Answered, 29, None, "-xw -xw -ww -xp", GO, GO),
+        (Answered, 30, None, "-xx -xx -xx -xp", GO, GO),
+        (Demoted, 29, Some(Guess), "-xw -xw -ww -xx", "-xw -xw -ww -xp", GO),
+        (Demoted, 30, None, "-xx -xx -xx -xp", GO, GO),
         (Ended, 0, Some(Notice), WHOLE, WHOLE, GO),
-        (Ended, 0, Some(Guess), "--F --F -FF -xx", WHOLE, GO),
+        (Ended, 0, Some(Guess), "-xF -xF -FF -xx", WHOLE, GO),
         (Ended, 0, Some(LastSeen), WHOLE, WHOLE, GO),
         (Ended, 0, Some(Revocable), GO, GO, GO),
-        (Ended, 0, Some(Outdated), "--f --f -xx -pp", GO, GO),
-        (Unasked, 0, Some(Guess), "--a --a -xx -xx", GO, GO),
-        (Unasked, 0, Some(Outdated), "--a --a -xx -pp", GO, GO),
-        (Impossible, 0, Some(Unreadable), "--f --x -xx -xx", GO, "--f --x -pf -xx"),
-        (Unasked, 0, Some(Replaced), "--a --x -xx -xx", GO, "--f --x -pf -xx"),
-        (Unasked, 0, Some(Claimed), "--a --a -xx -xx", GO, "--f --f -pf -xx"),
-        (Unasked, 0, Some(Dismissed), "--a --x -pa -pp", GO, "--f --x -pf -pp"),
-        (Ended, 0, Some(Dismissed), "--F --x -FF -pp", WHOLE, "--f --x -pf -pp"),
+        (Ended, 0, Some(Outdated), "-xf -xf -xx -xp", GO, GO),
+        (Unasked, 0, Some(Guess), "-xa -xa -xx -xx", GO, GO),
+        (Unasked, 0, Some(Outdated), "-xa -xa -xx -xp", GO, GO),
+        (Impossible, 0, Some(Unreadable), "-xf -xx -xx -xx", GO, "-xf -xx -xf -xx"),
+        (Unasked, 0, Some(Replaced), "-xa -xx -xx -xx", GO, "-xf -xx -xf -xx"),
+        (Unasked, 0, Some(Claimed), "-xa -xa -xx -xx", GO, "-xf -xf -xf -xx"),
+        (Unasked, 0, Some(Dismissed), "-xa -xx -xa -xp", GO, "-xf -xx -xf -xp"),
+        (Ended, 0, Some(Dismissed), "-xF -xx -FF -xp", WHOLE, "-xf -xx -xf -xp"),
         (Unasked, 0, Some(Unreplayed), "xxx xxx xxx xxx", GO, "xxx xxx xxx xxx"),
         (Impossible, 0, Some(MajorityListens), "-xx -xx -xx -xx", GO, "-xx -xx -xx -xx"),
         (Impossible, 0, Some(MajorityAnswers), "-xx -xx -xx -xx", "-xx -xx -xx -xx", "-xx -xx -xx -xx"),
@@ -91,8 +90,7 @@ fn a_refusal_names_all_that_the_consent_would_waive() {
     );
     assert_eq!(
         refusal_of(RestoreMethod::RestoreFrom, Unasked, &[Replaced]),
-        "Replaced; to go on nevertheless, without fencing the old cluster or waiting for its last commits, remove \
-         restore_intent"
+        "Replaced; to go on nevertheless, even without the last commits of the old cluster, set restore_allow_data_loss"
     );
 }
 

@@ -159,6 +159,10 @@ impl Scene {
                 let mode = self.raft.settings.sync_mode;
                 self.raft.sync = SyncList { mode, members, acks: acks.parse().expect("a number") };
             }
+            ["only", who, "may", "be", "listed"] => {
+                let others = self.state.members.iter_mut().filter(|(node, _)| ![id("a"), id(who)].contains(node));
+                others.for_each(|(_, member)| member.tags.no_sync = true);
+            }
             ["open", f] => self.open(lsn(f)),
             ["grace", "over"] => self.manager().handle_grace_over(),
             ["learn"] => self.learn(),

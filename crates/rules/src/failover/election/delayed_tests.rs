@@ -65,11 +65,9 @@ fn it_does_not_count_as_a_node_that_could_take_over() {
 }
 
 #[test]
-fn the_tag_needs_every_member_to_know_it_and_another_candidate() {
+fn the_tag_needs_another_candidate() {
     let mut state = cluster().member(2, |n2| n2.tags.failover_priority = 0).state;
     let retag = Command::Retag { generation: state.generation, node: id(1), tags: state.members[&id(3)].tags.clone() };
-    assert!(retag.check_version(ClusterVersion::new(7)).is_err());
-    assert_eq!(retag.check_version(ClusterVersion::new(8)), Ok(()));
     state.election = None;
     let Outcome::Rejected { reason } = apply(&mut state, &retag) else { panic!("no member could be elected") };
     assert!(matches!(reason, crate::state::command::Rejection::NobodyEligible { .. }), "{reason}");

@@ -7,7 +7,7 @@ use understudy_types::{
     Generation, Incarnation, Lsn, NodeId, Position, SegmentSize, SyncMode, SystemId, TimelineId, TimelineSwitch,
 };
 
-use super::{Decision, NotWinner, Reports, decide};
+use super::{BlockedElection, Decision, NotWinner, Reports, decide};
 use crate::health::assess::{Assessment, assess};
 use crate::health::observation::{NodeObservation, NodeReport, Observations, PeerReport, Seal, WalReport};
 use crate::state::{ClusterState, Election, HistoryEntry, Member, MemberKind, Settings, SyncList, Tags};
@@ -161,9 +161,14 @@ impl Scenario {
         assessment
     }
 
-    /// The decision: `n2 opens 2 at 500, safe 400, sync 1 of n3`, `n2 fetches from n3 up to 500`, or what is missing.
+    /// The early decision, as [`Self::describe`] words it.
     pub fn decide(&self) -> String {
-        match decide(&self.state, &self.reports(), self.primary_end, &self.assessment()) {
+        self.describe(decide(&self.state, &self.reports(), self.primary_end, &self.assessment()))
+    }
+
+    /// `n2 opens 2 at 500, safe 400, sync 1 of n3`, `n2 fetches from n3 up to 500`, or what is missing.
+    pub fn describe(&self, decision: Result<Decision, BlockedElection>) -> String {
+        match decision {
             Ok(Decision::Promote(p)) => {
                 let name = self.state.name_of(p.node);
                 let (at, safe) = (p.switch_lsn.get(), p.safe_lsn.get());

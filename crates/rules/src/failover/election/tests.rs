@@ -53,11 +53,11 @@ fn a_node_that_follows_or_opened_the_timeline_does_not_count_as_sealed() {
 #[test]
 fn a_witness_and_a_node_out_of_service_seal_but_their_data_does_not_count() {
     let scenario = three().list(&[2], 1).member(3, |n3| n3.kind = MemberKind::Witness).sealed(2, 500).sealed(3, 900);
-    assert_eq!(scenario.decide(), "n2 opens 2 at 500, safe 500, sync 0 of");
+    assert_eq!(scenario.decide(), "n2 opens 2 at 500, safe 500, sync 1 of");
     assert_eq!(scenario.rejected(3), Some(NotWinner::Witness));
     let out_of_service = three().list(&[2], 1).sealed(2, 500).sealed(3, 900);
     let out_of_service = out_of_service.report(3, |report| report.health.stays_out = Some("needs a seed".to_owned()));
-    assert_eq!(out_of_service.decide(), "n2 opens 2 at 500, safe 500, sync 0 of");
+    assert_eq!(out_of_service.decide(), "n2 opens 2 at 500, safe 500, sync 1 of");
     assert_eq!(out_of_service.rejected(3).unwrap().to_string(), "needs a seed");
 }
 
@@ -66,7 +66,7 @@ fn a_learner_is_no_voter_but_its_data_counts() {
     let scenario = Scenario::new(4).list(&[4], 1).member(4, |n4| n4.voter = false).sealed(2, 400).sealed(4, 500);
     assert!(scenario.decide().contains("1 of 3 voters sealed, 2 are needed"), "{}", scenario.decide());
     // Its data counts on the sync list, as a source, and as a winner.
-    assert_eq!(scenario.sealed(3, 300).leader(2).decide(), "n4 opens 2 at 500, safe 500, sync 0 of");
+    assert_eq!(scenario.sealed(3, 300).leader(2).decide(), "n4 opens 2 at 500, safe 500, sync 1 of");
 }
 
 // Condition (b): the leases have expired.
@@ -168,7 +168,7 @@ fn one_missing_sync_standby_may_be_the_only_node_with_an_acknowledged_commit() {
 
 #[test]
 fn the_old_primary_is_sufficient_because_it_flushed_what_it_acknowledged() {
-    assert_eq!(three().sealed(1, 500).sealed(2, 300).decide(), "n1 opens 2 at 500, safe 500, sync 0 of");
+    assert_eq!(three().sealed(1, 500).sealed(2, 300).decide(), "n1 opens 2 at 500, safe 500, sync 1 of");
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn wal_beyond_the_end_of_its_timeline_does_not_count() {
     scenario.state.history.push(entry(2, 1, 400));
     scenario.state.election.as_mut().unwrap().timeline = TimelineId::new(3);
     let scenario = scenario.sealed_on(2, 2, 450).sealed_on(3, 1, 900);
-    assert_eq!(scenario.decide(), "n2 opens 3 at 450, safe 450, sync 0 of");
+    assert_eq!(scenario.decide(), "n2 opens 3 at 450, safe 450, sync 1 of");
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn only_flushed_wal_counts() {
 #[test]
 fn f_is_the_acks_th_highest_position_of_the_counted_members() {
     let all = |acks| Scenario::new(4).list(&[2, 3, 4], acks).sealed(2, 500).sealed(3, 450).sealed(4, 400).leader(4);
-    assert_eq!(all(1).decide(), "n2 opens 2 at 500, safe 500, sync 0 of");
+    assert_eq!(all(1).decide(), "n2 opens 2 at 500, safe 500, sync 1 of");
     assert_eq!(all(2).decide(), "n2 opens 2 at 500, safe 450, sync 1 of n3");
     assert_eq!(all(3).decide(), "n2 opens 2 at 500, safe 400, sync 1 of n3 n4");
 }
@@ -260,7 +260,7 @@ fn f_is_higher_if_a_member_is_not_counted() {
     // Two members acknowledged. n4 may be one of them, and then the other one is either n2 or n3.
     let scenario = Scenario::new(4).list(&[2, 3, 4], 2).sealed(2, 500).sealed(3, 450).sealed(1, 1).leader(4);
     let scenario = scenario.report(1, |n1| n1.health.damaged = true);
-    assert_eq!(scenario.decide(), "n2 opens 2 at 500, safe 500, sync 0 of");
+    assert_eq!(scenario.decide(), "n2 opens 2 at 500, safe 500, sync 1 of");
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn f_is_at_most_the_position_of_a_counted_old_primary() {
 fn f_is_the_position_of_the_old_primary_if_the_list_does_not_qualify() {
     // n3 is not counted, and the position of n2 does not show what n3 acknowledged.
     let scenario = three().sealed(1, 500).sealed(2, 300).leader(3);
-    assert_eq!(scenario.decide(), "n1 opens 2 at 500, safe 500, sync 0 of");
+    assert_eq!(scenario.decide(), "n1 opens 2 at 500, safe 500, sync 1 of");
     // The same holds if another node has more WAL than the old primary.
     assert_eq!(three().sealed(1, 500).sealed(2, 700).leader(1).decide(), "n2 opens 2 at 700, safe 500, sync 1 of n1");
 }
@@ -291,7 +291,7 @@ fn f_is_the_position_of_the_old_primary_if_the_list_does_not_qualify() {
 #[test]
 fn f_equals_s_in_mode_async() {
     let scenario = three().mode(SyncMode::Async).list(&[], 0).sealed(2, 400).sealed(3, 500).leader(2);
-    assert_eq!(scenario.decide(), "n3 opens 2 at 500, safe 500, sync 0 of");
+    assert_eq!(scenario.decide(), "n3 opens 2 at 500, safe 500, sync 1 of");
 }
 
 // Mode async.
@@ -345,7 +345,7 @@ fn a_node_of_priority_zero_is_only_a_source() {
     assert_eq!(scenario.decide(), "n2 fetches from n3 up to 500");
     assert_eq!(scenario.rejected(3), Some(NotWinner::PriorityZero));
     let fetched = scenario.sealed(2, 500);
-    assert_eq!(fetched.decide(), "n2 opens 2 at 500, safe 500, sync 0 of");
+    assert_eq!(fetched.decide(), "n2 opens 2 at 500, safe 500, sync 1 of");
 }
 
 #[test]
@@ -484,13 +484,13 @@ fn unacknowledged_wal_that_no_node_can_fetch_is_abandoned() {
     assert_eq!(scenario.decide(), "n2 fetches from n1 up to 700");
     let failed = |report: &mut NodeReport| report.health.could_not_fetch = Some(TimelineId::new(2));
     let one_failed = scenario.report(2, failed);
-    assert_eq!(one_failed.decide(), "n3 opens 2 at 500, safe 500, sync 0 of");
+    assert_eq!(one_failed.decide(), "n3 opens 2 at 500, safe 500, sync 1 of");
     // The WAL may have been acknowledged, so the next candidate tries.
     assert_eq!(one_failed.clone().list(&[], 0).decide(), "n3 fetches from n1 up to 700");
     let both_failed = one_failed.report(3, failed);
-    assert_eq!(both_failed.decide(), "n3 opens 2 at 500, safe 500, sync 0 of");
+    assert_eq!(both_failed.decide(), "n3 opens 2 at 500, safe 500, sync 1 of");
     // WAL that can be neither fetched nor given up makes its node the winner, although that is unreachable.
-    assert_eq!(both_failed.clone().list(&[], 0).decide(), "n1 opens 2 at 700, safe 700, sync 0 of");
+    assert_eq!(both_failed.clone().list(&[], 0).decide(), "n1 opens 2 at 700, safe 700, sync 1 of");
     // In mode `async` it may have been acknowledged, so it is fetched again for a while.
     let lagging = both_failed.mode(SyncMode::Async);
     let (state, reports, nodes) = (&lagging.state, lagging.reports(), lagging.assessment());

@@ -295,8 +295,6 @@ fn only_a_new_node_with_its_own_name_and_address_is_added() {
 
     let full = settled(limits::MEMBERS_MAX as u64);
     assert_eq!(rejected(&full, &add(&full, 99)), "the cluster has 64 members, which is the limit");
-    let old = add(&full, 99).check_version(ClusterVersion::FIRST).expect_err("older nodes do not know the command");
-    assert!(old.to_string().starts_with("adding a member needs cluster version 2"), "{old}");
 }
 
 #[test]

@@ -12,8 +12,12 @@ fn a_primary_from_which_standbys_cannot_stream_is_replaced_if_they_are_enough_wi
     let mut required = world();
     required.state.settings.sync_mode = SyncMode::Required;
     let stuck = || required.clone().report(1, without);
-    assert_eq!(world().report(1, without).suspicion(), None, "in mode preferred, commits do not wait");
-    let deaf = || world().report(3, |leader| leader.peers.raft_silent = ids(&[1]));
+    assert_eq!(world().report(1, without).suspicion().as_deref(), Some(text), "mode preferred needs one, too");
+    let mut alone = world();
+    alone.state.members.get_mut(&id(1)).unwrap().tags.no_sync = true;
+    alone.state.members.get_mut(&id(3)).unwrap().tags.no_sync = true;
+    assert_eq!(alone.clone().report(1, without).suspicion(), None, "with one possible standby, commits do not wait");
+    let deaf = || alone.clone().report(3, |leader| leader.peers.raft_silent = ids(&[1]));
     assert_eq!(deaf().suspicion(), None, "it has standbys");
     assert_eq!(deaf().report(1, without).suspicion().as_deref(), Some(text), "it cannot change the sync list");
     assert_eq!(stuck().suspicion().as_deref(), Some(text));
@@ -306,7 +310,7 @@ fn a_starving_standby_counts_as_disconnected_until_it_acknowledges_more() {
 
     manager.handle_starving([(id(2), end), (id(3), end)]);
     assert!(manager.lacks_standbys());
-    assert!(manager.prepares_list_without_acks());
+    assert!(!manager.prepares_list_without_acks(), "commits wait for one of them");
 
     manager.handle_ack(ConnectionId::new(3), ack(end.advance(1)));
     manager.handle_starving([(id(2), end), (id(3), end)]);
