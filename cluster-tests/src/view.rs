@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use understudy_api::status::voting_members;
+use understudy_api::status::present_and_future_voters;
 use understudy_api::v1::{MemberRole, MemberState, MemberStatus, StatusResponse};
 use understudy_types::{Lsn, TimelineId};
 
@@ -65,7 +65,7 @@ impl View {
         };
         let leader = &primary.raft.as_ref()?.leader;
         let off_the_primary =
-            !leader.is_empty() && (*leader != primary.primary || voting_members(primary).count() == 1);
+            !leader.is_empty() && (*leader != primary.primary || present_and_future_voters(primary).count() == 1);
         let is_witness =
             |name: &String| member(primary, name).is_some_and(|member| member.role() == MemberRole::Witness);
         let votes = |name: &String| member(primary, name).is_some_and(|member| member.voter);

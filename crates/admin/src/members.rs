@@ -186,7 +186,7 @@ async fn wait_for_other_removal(node: &NodeHandles, leaves: Option<NodeId>) {
 /// The others must be able to decide without the node.
 fn check_majority_without(view: &NodeView, leaves: NodeId) -> Result<(), RpcError> {
     let runs = |id: &NodeId| view.health.runs(*id);
-    let others: Vec<NodeId> = view.cluster.voters().into_iter().filter(|id| *id != leaves).collect();
+    let others: Vec<NodeId> = view.cluster.present_voters().into_iter().filter(|id| *id != leaves).collect();
     let running = others.iter().filter(|id| runs(id)).count();
     // The removal of the last voter has a refusal of its own.
     if others.is_empty() || running >= majority(others.len()) {

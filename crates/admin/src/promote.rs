@@ -6,7 +6,7 @@ use understudy_api::{convert, v1};
 use understudy_backup::follow::recovery::Promotion;
 use understudy_backup::repository::lineage::Parent;
 use understudy_backup::succession::SuccessionError;
-use understudy_member::directory::recovery::PromotionReport;
+use understudy_member::restored::PromotionReport;
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::lifecycle::SuccessorKind;
 use understudy_rules::state::rewind::Cause;

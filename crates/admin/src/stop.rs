@@ -80,8 +80,9 @@ async fn order(node: &NodeHandles, permit: &Permit, order: StopOrder, is_forced:
 async fn check_not_needed(node: &NodeHandles, mode: StopMode) -> Result<(), RpcError> {
     let view = node.view.get();
     let cluster = &view.cluster;
-    let mut running: BTreeSet<NodeId> = cluster.voting_members().filter(|id| view.health.runs(*id)).collect();
-    let has_other_voters = !cluster.is_non_voter(view.me) && cluster.voting_members().count() > 1;
+    let mut running: BTreeSet<NodeId> =
+        cluster.present_and_future_voters().filter(|id| view.health.runs(*id)).collect();
+    let has_other_voters = !cluster.is_non_voter(view.me) && cluster.present_and_future_voters().count() > 1;
     if !has_other_voters || view.waiting_for.is_some() || missing_majority(&view).is_some() {
         return Ok(());
     }

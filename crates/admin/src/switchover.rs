@@ -92,7 +92,8 @@ fn requested_text(to: Option<&NodeName>) -> String {
 /// Returns the timeline if that took long. A second call does not try the timeline `given_up` again, which would double the pause.
 pub async fn hand_over(node: &Arc<NodeHandles>, given_up: Option<TimelineId>) -> Option<TimelineId> {
     let view = node.view.get();
-    if view.primary_of.is_none() || view.primary_of == given_up || view.cluster.voting_members().count() < 2 {
+    if view.primary_of.is_none() || view.primary_of == given_up || view.cluster.present_and_future_voters().count() < 2
+    {
         return None;
     }
 

@@ -16,8 +16,14 @@ pub fn is_heard(member: &v1::MemberStatus) -> bool {
     member.state() != v1::MemberState::Unreachable && !member.waiting
 }
 
-/// The members that are voters or are becoming voters.
-pub fn voting_members(status: &v1::StatusResponse) -> impl Iterator<Item = &v1::MemberStatus> {
+/// Whether the answering node [hears](is_heard) a majority of the present voters.
+pub fn hears_majority(status: &v1::StatusResponse) -> bool {
+    let voters = || status.members.iter().filter(|member| member.voter);
+    2 * voters().filter(|voter| is_heard(voter)).count() > voters().count()
+}
+
+/// The present voters, and the members that get a vote when they have joined.
+pub fn present_and_future_voters(status: &v1::StatusResponse) -> impl Iterator<Item = &v1::MemberStatus> {
     status.members.iter().filter(|member| !member.non_voter)
 }
 

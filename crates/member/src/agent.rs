@@ -2,8 +2,9 @@
 //!
 //! Everything that can change the role arrives as an event: the applied cluster state, Raft leadership, messages of the
 //! other nodes, the end of an action, a tick. After each event the agent asks the pure rules what to do ([`reconcile`];
-//! on the Raft leader also [`plan`](understudy_rules::failover::plan::plan)) and carries it out. It decides nothing itself. An
-//! action that blocks runs beside the task, one at a time, and its end is an event: while a disk hangs in a seal,
+//! on the Raft leader also [`plan`](understudy_rules::failover::plan::plan)) and carries it out; see
+//! [`Agent::step`]. The rules decide every role, seal and promotion. The agent decides only about its own work: when it retries,
+//! and when it restarts a walreceiver. An action that blocks runs beside the task, one at a time, and its end is an event: while a disk hangs in a seal,
 //! heartbeats, confirmations and the planner go on.
 //!
 //! The agent runs as long as the process. The engine comes and goes: there is none until the node is a member and its
@@ -48,7 +49,7 @@ use understudy_raft::Leadership;
 use understudy_rules::failover::plan::is_fit_to_lead;
 use understudy_rules::failover::reconcile::reconcile;
 use understudy_rules::health::assess::Assessment;
-use understudy_rules::health::observation::{FetchOrder, PassedOver, StreamState};
+use understudy_rules::health::observation::{FetchOrder, NodeReport, PassedOver, StreamState};
 use understudy_rules::health::silence::{CHECK_MS, SilenceWatch, is_idle};
 use understudy_rules::health::slow_disk::faster_standbys;
 use understudy_rules::members::cascade::RelayChoice;
@@ -246,79 +247,119 @@ impl Agent {
         pause
     }
 
+    /// One round of work, after an event or a tick. Each phase relies on those before it.
     async fn step(&mut self) {
+        // 1. Read what other tasks change, once, so that the step reports what it has enforced.
         self.conditions = Conditions::read(&self.node, &self.cluster);
         if !self.storage.takes_part() {
-            // Without data a node plans no elections. A new cluster has nothing to plan yet.
-            self.node.control.set_fit_to_lead(self.node.is_new && !self.publisher.has_published());
-            self.silence.restart();
-            self.publish_users();
-            self.open_data(None);
-            self.publisher.repeat(&self.node.outgoing);
-            return;
+            return self.wait_for_data();
         }
         let engine = self.engine();
         let engine = engine.as_ref();
         self.progress.check(engine, self.orders.leadership.last_applied, &self.health, self.table.now_ms());
+
+        // 2. Bring the data side in line with the cluster state, before an action lets the engine write or receive.
         if let Some(engine) = engine {
-            engine.set_space(self.conditions.space);
-            // Before this step opens a timeline.
-            engine.set_fenced(self.conditions.fence.is_some());
-            // Before this step lets the engine receive WAL.
-            engine.set_apply_delay(self.apply_delay());
-            if let Some(shown) = self.storage.shown() {
-                shown.update(&self.node, engine, &self.cluster);
-            }
-            self.update_primary(engine);
-            self.update_standby(engine);
-            let election =
-                self.cluster.election.as_ref().map(|it| it.timeline.max(self.table.highest_seal(&self.cluster)));
-            self.tasks.cancel_outdated_fetch(election, self.orders.fetch);
-            self.repair.hold_wal_for_others(engine, &self.cluster, &self.table);
-            self.keep_wal_for_members(engine);
-            self.update_archive(engine);
-            self.hold_history_for_scans(engine);
-            self.repair.continue_seeding(
-                &self.node,
-                engine,
-                &self.cluster,
-                &self.health,
-                &self.tasks,
-                self.table.now_ms(),
-            );
+            self.enforce_conditions(engine);
+            self.tend_role(engine);
+            self.serve_others(engine);
         }
         self.promise_lease();
-        if !self.tasks.is_busy() {
-            for action in reconcile(&self.node_state(engine), &self.cluster) {
-                self.trace_action(&action);
-                self.act(engine, action).await;
 
-                // Only one action runs beside the agent. Its end causes a step, in which the rules ask for the rest again.
-                if self.tasks.is_busy() {
-                    break;
-                }
-            }
-        }
+        // 3. Move toward the role that the cluster state assigns: seal, fetch, open, follow or seed.
+        self.reconcile_role(engine).await;
+
+        // 4. Report on this node as the actions have left it, and assess all nodes with that report.
         let now = Instant::now();
         let report = Arc::new(self.report(engine, now));
         self.assess(engine, Arc::clone(&report), now);
-        self.node
-            .control
-            .set_fit_to_lead(self.repair.seeded().is_none() && is_fit_to_lead(&self.cluster, &self.health));
+
+        // 5. On the Raft leader, plan from that assessment.
+        self.lead();
+
+        // 6. Tell the services of this node, and then the others, who also get the fetch order of the plan.
+        self.announce(engine, report, now);
+
+        // 7. Close or reopen the data last, so that a seal goes first, and the others have the report meanwhile.
+        self.swap_data_if_seeded();
+        self.retry_data();
+    }
+
+    /// The whole step of a node that is no member yet, or whose data is being opened or replaced.
+    fn wait_for_data(&mut self) {
+        // Without data a node plans no elections. A new cluster has nothing to plan yet.
+        self.node.control.set_fit_to_lead(self.node.is_new && !self.publisher.has_published());
+        self.silence.restart();
+        self.publish_users();
+        self.open_data(None);
+        self.publisher.repeat(&self.node.outgoing);
+    }
+
+    /// The fence must hold before a timeline is opened, and the delay before WAL is received.
+    fn enforce_conditions(&mut self, engine: &Engine) {
+        engine.set_space(self.conditions.space);
+        engine.set_fenced(self.conditions.fence.is_some());
+        engine.set_apply_delay(self.apply_delay());
+        if let Some(shown) = self.storage.shown() {
+            shown.update(&self.node, engine, &self.cluster);
+        }
+    }
+
+    /// Looks after the work of the present role, and ends a fetch that the election no longer wants.
+    fn tend_role(&mut self, engine: &Engine) {
+        self.update_primary(engine);
+        self.update_standby(engine);
+
+        let election = self.cluster.election.as_ref().map(|it| it.timeline.max(self.table.highest_seal(&self.cluster)));
+        self.tasks.cancel_outdated_fetch(election, self.orders.fetch);
+    }
+
+    /// Keeps the WAL and the history that seeds, standbys, the archive and scans need, and continues the seed of this node.
+    fn serve_others(&mut self, engine: &Engine) {
+        self.repair.hold_wal_for_others(engine, &self.cluster, &self.table);
+        self.keep_wal_for_members(engine);
+        self.update_archive(engine);
+        self.hold_history_for_scans(engine);
+
+        let now_ms = self.table.now_ms();
+        self.repair.continue_seeding(&self.node, engine, &self.cluster, &self.health, &self.tasks, now_ms);
+    }
+
+    /// Only one action runs beside the agent. Its end causes a step, in which the rules ask for the rest again.
+    async fn reconcile_role(&mut self, engine: Option<&Engine>) {
+        if self.tasks.is_busy() {
+            return;
+        }
+        for action in reconcile(&self.node_state(engine), &self.cluster) {
+            self.trace_action(&action);
+            self.act(engine, action).await;
+            if self.tasks.is_busy() {
+                return;
+            }
+        }
+    }
+
+    fn lead(&mut self) {
+        let is_fit = self.repair.seeded().is_none() && is_fit_to_lead(&self.cluster, &self.health);
+        self.node.control.set_fit_to_lead(is_fit);
+
         if let Some(leader) = &mut self.leader {
             leader.lead(&self.node.control, &self.cluster, &self.health, &self.tasks, &mut self.passed_over);
             self.orders.fetch = leader.order;
         }
+    }
+
+    fn announce(&mut self, engine: Option<&Engine>, report: Arc<NodeReport>, now: Instant) {
         if let Some(primary) = self.role.primary() {
             self.outage.record(&self.node, primary.timeline);
         }
         self.publish_view(engine, Arc::clone(&report), now);
-        if self.publisher.publish(&self.node.outgoing, report, self.leader.as_ref().and_then(|leader| leader.order)) {
+
+        let fetch_order = self.leader.as_ref().and_then(|leader| leader.order);
+        if self.publisher.publish(&self.node.outgoing, report, fetch_order) {
             self.node.confirmer.heartbeat();
         }
         self.trace_step();
-        self.swap_data_if_seeded();
-        self.retry_data();
     }
 
     fn apply_delay(&self) -> Duration {
@@ -331,7 +372,7 @@ impl Agent {
         let (timeout_ms, now_ms) = (self.cluster.settings.primary_timeout_ms, self.table.now_ms());
         let Role::Primary(primary) = &mut self.role else { return };
         primary.sync.set_starving(self.health.starving());
-        let running = self.cluster.voting_members().filter(|node| self.health.runs(*node)).collect();
+        let running = self.cluster.present_and_future_voters().filter(|node| self.health.runs(*node)).collect();
         primary.primary_health.update(
             self.node.confirmer.is_confirmed(),
             primary.sync.lacks_standbys(),

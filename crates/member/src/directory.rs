@@ -13,27 +13,16 @@
 //! | `seed_wait` | how long a delayed standby has waited for its seed |
 //! | `reseed` | an operator's order to seed this node |
 //! | `vanish` | notices a data directory that is no longer at its path |
-//! | [`recovery`] | restored data that belongs to no cluster yet, such as a standby that follows an archive |
-//! | [`users`], [`regain`] | keep the users in the repository, and let the owner of the directory become an admin |
-//! | `archive_key` | checks that the key file opens the encrypted repository |
-//! | `repository_access` | checks that a standby could continue the archive |
-//! | [`survivor`] | makes a new cluster of one node after a majority was lost |
 
-pub(crate) mod archive_key;
 pub mod disk;
 pub mod identity;
 pub(crate) mod lost_raft_state;
 pub(crate) mod moves;
 pub(crate) mod opening;
 pub mod promises;
-pub mod recovery;
-pub mod regain;
-pub(crate) mod repository_access;
 pub(crate) mod reseed;
 pub(crate) mod seed_wait;
 pub(crate) mod shown;
 pub(crate) mod staging;
 pub mod start;
-pub mod survivor;
-pub mod users;
 pub(crate) mod vanish;

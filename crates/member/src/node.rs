@@ -38,10 +38,9 @@ use crate::directory::identity::random_u64;
 use crate::directory::lost_raft_state::{Loss, LostRaftState};
 use crate::directory::opening::DataOpener;
 use crate::directory::promises::PromiseFile;
-use crate::directory::recovery::{Promoter, RecoveryTask, StandbyOf};
 use crate::directory::reseed::Order;
 use crate::directory::seed_wait::SeedWait;
-use crate::directory::{users, vanish};
+use crate::directory::vanish;
 pub use crate::error::NodeError;
 use crate::exposure::Exposure;
 use crate::lifecycle::KnownSuccessors;
@@ -54,6 +53,8 @@ use crate::mesh::join::automatic::{self, AutoJoin, InitialRestore};
 use crate::mesh::{
     EVENTS_MAX, LocalNode, MeshEvent, MeshHandles, MeshService, OutgoingHeartbeat, VoterState, distance,
 };
+use crate::restored::{Promoter, RestoredNode, StandbyOf};
+use crate::users;
 use crate::view::NodeView;
 
 pub use self::dir::NodeDir;
@@ -152,7 +153,7 @@ pub struct Node {
     agent: Agent,
     events: mpsc::Receiver<MeshEvent>,
     /// Runs instead of the agent.
-    recovery: Option<RecoveryTask>,
+    recovery: Option<RestoredNode>,
 }
 
 impl Node {
@@ -291,7 +292,7 @@ impl Node {
             stop_serving,
         });
         let restored = data_dir.recovery().cloned();
-        let recovery = is_recovering.then(|| RecoveryTask::new(Arc::clone(&handles), promotions, restored));
+        let recovery = is_recovering.then(|| RestoredNode::new(Arc::clone(&handles), promotions, restored));
         let opener = DataOpener::new(Arc::clone(&handles), data_dir);
         let agent = Agent::new(Arc::clone(&handles), opener, promises, seed_wait, reseeded);
         Ok(Self { handles, segment_size, known_system_id, is_restored, loss, agent, events, recovery })

@@ -68,7 +68,7 @@ pub struct NodeView {
     pub fence: Option<Fence>,
 }
 
-/// A node that shows restored data; see [`crate::directory::recovery`].
+/// A node that shows restored data; see [`crate::restored`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecoveryState {
     /// The repository from which the data comes.

@@ -10,9 +10,9 @@ use tokio_util::sync::CancellationToken;
 use understudy_types::{Lsn, TimelineHistory};
 
 use crate::error::Failure;
-use crate::link::{Link, StreamConfig};
 use crate::log::{LogError, LogSink};
 use crate::message::FetchRange;
+use crate::walreceiver::{StreamConfig, WalReceiverIo};
 
 /// The received WAL is kept after an error, and the next attempt continues after it.
 #[derive(Debug, thiserror::Error)]
@@ -47,9 +47,9 @@ pub async fn fetch<L: LogSink>(
     let own_end = log.positions().end;
     if own_end < until {
         tracing::info!(source = %source_address, from = %own_end, %until, %election, "fetching missing wal");
-        let mut link = Link::new(log, config, history);
-        let outcome = receive(&mut link, &source_address, until, &cancel).await;
-        link.finish().await;
+        let mut io = WalReceiverIo::new(log, config, history);
+        let outcome = receive(&mut io, &source_address, until, &cancel).await;
+        io.finish().await;
         outcome?;
     }
     let flushed = tokio::task::spawn_blocking(move || flusher.flush()).await;
@@ -59,19 +59,19 @@ pub async fn fetch<L: LogSink>(
 }
 
 async fn receive<L: LogSink>(
-    link: &mut Link<L>,
+    io: &mut WalReceiverIo<L>,
     source_address: &str,
     until: Lsn,
     cancel: &CancellationToken,
 ) -> Result<(), FetchError> {
-    while !link.receiver.is_done() {
+    while !io.receiver.is_done() {
         tokio::select! {
             () = cancel.cancelled() => {
                 return Err(FetchError::Cancelled { until, source_address: source_address.to_owned() });
             }
-            () = link.step() => {}
+            () = io.step() => {}
         }
-        if let Some(failure) = link.receiver.failure().cloned() {
+        if let Some(failure) = io.receiver.failure().cloned() {
             return Err(FetchError::Failed { until, source_address: source_address.to_owned(), failure });
         }
     }

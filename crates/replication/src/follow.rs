@@ -15,10 +15,10 @@ use understudy_types::{Lsn, TimelineHistory, WatchExt, WatchReceiverExt};
 
 use crate::activity::Activity;
 use crate::error::Failure;
-use crate::link::{Link, StreamConfig};
 use crate::log::LogSink;
 use crate::receiver::ReceiverTiming;
 use crate::waits::changed;
+use crate::walreceiver::{StreamConfig, WalReceiverIo};
 
 /// A standby without a stream logs a warning after this time. A restart or an election takes less.
 const WARN_AFTER: Duration = Duration::from_secs(10);
@@ -72,7 +72,7 @@ pub async fn follow<L: LogSink>(
     config.receiver.timing = pace.get_and_update();
     let (upstream_address, timeline) = (config.address.clone(), config.receiver.timeline);
     let known = TimelineHistory::clone(&history.get_and_update());
-    let mut link = Link::new(log, config, known);
+    let mut io = WalReceiverIo::new(log, config, known);
     let mut problem_log = ProblemLog::default();
     let mut state = StreamState::Startup;
     loop {
@@ -80,40 +80,40 @@ pub async fn follow<L: LogSink>(
             () = cancel.cancelled() => break,
             () = changed(&mut history) => true,
             () = changed(&mut pace) => {
-                link.set_timing(pace.get_and_update());
+                io.set_timing(pace.get_and_update());
                 false
             }
-            () = link.step() => false,
+            () = io.step() => false,
         };
         if history_changed {
             let known = TimelineHistory::clone(&history.get_and_update());
-            link.set_history(known);
+            io.set_history(known);
         }
-        let new = status_of(&link);
-        problem_log.update(new.problem.as_deref(), link.receiver.failure(), &upstream_address);
+        let new = status_of(&io);
+        problem_log.update(new.problem.as_deref(), io.receiver.failure(), &upstream_address);
         if std::mem::replace(&mut state, new.state) != new.state {
             tracing::info!(upstream = %upstream_address, state = state.as_str(), end = %new.upstream_end, "stream state changed");
         }
         report(new);
     }
 
-    let last = ReceiverStatus { state: StreamState::Startup, ..status_of(&link) };
-    link.finish().await;
+    let last = ReceiverStatus { state: StreamState::Startup, ..status_of(&io) };
+    io.finish().await;
     report(last);
     tracing::info!(upstream = %upstream_address, %timeline, "stopped following the upstream");
 }
 
-fn status_of<L: LogSink>(link: &Link<L>) -> ReceiverStatus {
-    let awaited = link.receiver.awaited_timeline();
+fn status_of<L: LogSink>(io: &WalReceiverIo<L>) -> ReceiverStatus {
+    let awaited = io.receiver.awaited_timeline();
     let waiting = awaited.map(|next| format!("waiting for timeline {next} to appear in the cluster state"));
     ReceiverStatus {
-        state: link.receiver.state(),
-        upstream_end: link.receiver.upstream_end(),
-        last_received: link.last_data_at,
-        received_bytes: link.received_bytes.get(),
-        problem: link.receiver.failure().map(ToString::to_string).or(waiting),
-        wal_gone: link.receiver.wal_gone().map(str::to_owned),
-        activity: link.activity,
+        state: io.receiver.state(),
+        upstream_end: io.receiver.upstream_end(),
+        last_received: io.last_data_at,
+        received_bytes: io.received_bytes.get(),
+        problem: io.receiver.failure().map(ToString::to_string).or(waiting),
+        wal_gone: io.receiver.wal_gone().map(str::to_owned),
+        activity: io.activity,
     }
 }
 

@@ -1,7 +1,7 @@
 //! The gRPC service that accepts standbys and starts a walsender for each stream.
 //!
 //! `Stream` reads the standby's `Start`, gets the served WAL from the hooks, checks the handshake with
-//! [`WalSender::start`], and starts a task for the rest of the stream (`session.rs`).
+//! [`WalSender::start`], and starts a task for the rest of the stream (`walsender.rs`).
 //!
 //! A node serves at most `max_wal_senders` streams and seeds at a time ([`StreamLimit`]). If a standby connects again,
 //! the new stream replaces the old one, because the upstream may not have noticed yet that the old connection is
@@ -31,7 +31,7 @@ use crate::error::Refusal;
 use crate::hooks::{Source, StandbyInfo, UpstreamHooks};
 use crate::message::{FromStandby, Start};
 use crate::sender::{Upstream, WalSender};
-use crate::session::{Registration, Session};
+use crate::walsender::{Registration, WalSenderTask};
 
 /// Messages that wait for the connection, per stream. A slow standby needs only these and the buffers of HTTP/2.
 const OUTBOUND_MESSAGES_MAX: usize = 4;
@@ -242,7 +242,7 @@ impl<H: UpstreamHooks> internal::replication_server::Replication for Replication
             None | Some(_) => None,
         };
         let (outbound, messages) = mpsc::channel(OUTBOUND_MESSAGES_MAX);
-        let session = Session {
+        let walsender = WalSenderTask {
             sender,
             standby: start.node,
             reader: Some(source.wal.reader(start.start_lsn)),
@@ -257,7 +257,7 @@ impl<H: UpstreamHooks> internal::replication_server::Replication for Replication
             ended,
             stop: self.stop.clone(),
         };
-        tokio::spawn(session.run(inbound, outbound));
+        tokio::spawn(walsender.run(inbound, outbound));
         Ok(Response::new(ReceiverStream::new(messages)))
     }
 }

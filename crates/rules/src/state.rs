@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::access::{self, Access};
+use crate::health::observation::NodeReport;
 use crate::lifecycle::{Demotion, Predecessor};
 use crate::members::reseed::Reseed;
 use crate::members::sources::SuspectBackups;
@@ -39,21 +40,32 @@ use understudy_types::{
 /// The state that results from applying the Raft log. It is the same on every node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClusterState {
-    /// Zero before the cluster is bootstrapped.
+    /// Zero before the cluster is bootstrapped. It never changes afterwards.
     pub system_id: SystemId,
-    /// The version of the state. Every applied command increments it.
+    /// The version of the state. Every applied command increments it, and a command that was planned against another one is
+    /// rejected.
     pub generation: Generation,
     /// What the nodes may write; see [`understudy_types::Feature`]. It never goes back.
     #[serde(default)]
     pub version: ClusterVersion,
+    /// Invariant: names and addresses are unique, and no id is in `former_members`. The voters change by one at a time, and only
+    /// while there is no election (INV-LINEAR).
     pub members: BTreeMap<NodeId, Member>,
     /// The size of WAL segments on every node. `None` before the bootstrap.
     pub segment_size: Option<SegmentSize>,
     /// Every promotion, in the order of the timelines.
+    ///
+    /// Invariant: entries are only appended, each timeline begins on the one before it, and only one process is ever promoted to it
+    /// (INV-ONE-PRIMARY).
     pub history: Vec<HistoryEntry>,
     /// Set during an election, from BeginElection to Promote.
+    ///
+    /// Invariant: its timeline is above all in `history`. Meanwhile `sync` does not change.
     pub election: Option<Election>,
-    /// The sync-standby list, which shows the nodes that have all acknowledged commits (INV-DURABLE).
+    /// The sync-standby list.
+    ///
+    /// Invariant: outside mode `async`, each acknowledged commit is on the primary, and on `acks` of these members, or on all if they
+    /// are fewer (INV-DURABLE). The primary, witnesses and non-voters are never on it.
     pub sync: SyncList,
     pub settings: Settings,
     /// The damage epoch of each node when its damage was last cleared. Acknowledgements from a smaller damage epoch do
@@ -332,13 +344,30 @@ impl ClusterState {
         timeline_history(&self.history).expect("the cluster state's history continues")
     }
 
-    /// Every promotion and confirmation needs a majority of the voters.
-    pub fn voters(&self) -> BTreeSet<NodeId> {
+    /// The members that vote now. Every promotion and confirmation needs a majority of them.
+    pub fn present_voters(&self) -> BTreeSet<NodeId> {
         self.members.iter().filter(|(_, member)| member.voter).map(|(id, _)| *id).collect()
     }
 
-    /// The members that are voters or are becoming voters.
-    pub fn voting_members(&self) -> impl Iterator<Item = NodeId> {
+    /// Counts the present voters for which `holds` is true, for example those that run.
+    pub fn count_voters(&self, holds: impl Fn(NodeId) -> bool) -> VoterCount {
+        let (found, missing): (Vec<NodeId>, Vec<NodeId>) =
+            self.present_voters().into_iter().partition(|voter| holds(*voter));
+        VoterCount { found: found.len(), missing }
+    }
+
+    /// Whether `holds` is true for a majority of the present voters.
+    pub fn has_majority(&self, holds: impl Fn(NodeId) -> bool) -> bool {
+        self.count_voters(holds).is_majority()
+    }
+
+    /// Whether an election may go by the WAL of `node`, of which `report` tells.
+    pub fn counts_wal_of(&self, node: NodeId, report: &NodeReport) -> bool {
+        self.members.get(&node).is_some_and(|member| member.kind.has_data()) && report.has_usable_wal()
+    }
+
+    /// The present voters, and the members that get a vote when they have joined.
+    pub fn present_and_future_voters(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().filter(|(_, member)| member.kind.gets_vote()).map(|(id, _)| *id)
     }
 
@@ -383,6 +412,28 @@ impl ClusterState {
 pub fn timeline_history(promotions: &[HistoryEntry]) -> Result<TimelineHistory, TimelineHistoryError> {
     let switches: Vec<TimelineSwitch> = promotions.iter().map(|entry| entry.switch).collect();
     TimelineHistory::try_from(switches)
+}
+
+/// The result of [`ClusterState::count_voters`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VoterCount {
+    pub found: usize,
+    /// The other voters.
+    pub missing: Vec<NodeId>,
+}
+
+impl VoterCount {
+    pub fn all(&self) -> usize {
+        self.found + self.missing.len()
+    }
+
+    pub fn needed(&self) -> usize {
+        majority(self.all())
+    }
+
+    pub fn is_majority(&self) -> bool {
+        self.found >= self.needed()
+    }
 }
 
 /// The size of a majority of `count`.

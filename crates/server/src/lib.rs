@@ -28,7 +28,8 @@ mod stopping;
 mod systemd;
 
 /// For the command line.
-pub use understudy_member::directory::{regain, survivor};
+pub use understudy_member::recover;
+pub use understudy_member::users::regain;
 /// For crates that do not depend on `understudy_rules`.
 pub use understudy_rules::access::Name as UserName;
 /// The cluster settings, for the same crates.

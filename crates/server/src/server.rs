@@ -13,10 +13,10 @@ use understudy_admin::tasks::{
 };
 use understudy_admin::usage::Usage;
 use understudy_database::access::Logins;
-use understudy_member::directory::recovery::StandbyOf;
 use understudy_member::exposure::{Exposure, is_beyond_loopback};
 use understudy_member::machine::Machine;
 use understudy_member::node::{ExitReason, Node, NodeConfig, NodeDir, NodeError, NodeHandles};
+use understudy_member::restored::StandbyOf;
 use understudy_net::listen::{ConnectionLimiter, raise_open_files_limit};
 use understudy_net::tls::TlsError;
 use understudy_net::{Dialer, Listener};

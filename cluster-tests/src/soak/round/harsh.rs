@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tokio::time::Instant;
-use understudy_api::status::voting_members;
+use understudy_api::status::present_and_future_voters;
 use understudy_api::v1::{MemberState, MemberStatus, StatusResponse};
 
 use super::sites::{LOSSES, ORDER_TIME};
@@ -102,7 +102,7 @@ impl Round<'_> {
         let is_healthy = |member: &&MemberStatus| {
             member.state() == MemberState::Streaming && member.problem.is_empty() && member.apply_delay.is_none()
         };
-        let healthy: Vec<&MemberStatus> = voting_members(status).filter(is_healthy).collect();
+        let healthy: Vec<&MemberStatus> = present_and_future_voters(status).filter(is_healthy).collect();
         if healthy.is_empty() {
             return Ok(());
         }

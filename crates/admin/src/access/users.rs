@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 use understudy_api::error::{Reason, RpcError};
-use understudy_member::directory::users::new_token_key;
 use understudy_member::facts::security_of;
 use understudy_member::node::NodeHandles;
+use understudy_member::users::new_token_key;
 use understudy_member::view::NodeView;
 use understudy_raft::ProposeError;
 use understudy_rules::access::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use understudy_api::status::{describe, is_healthy, is_heard, voting_members};
+use understudy_api::status::{describe, hears_majority, is_healthy, is_heard, present_and_future_voters};
 use understudy_api::v1::{self, Finding};
 use understudy_rules::health::assess::Handicap;
 use understudy_types::command_for;
@@ -36,13 +36,11 @@ pub(super) fn is_stopped_by_primary(status: &v1::StatusResponse) -> bool {
 
 /// The unreachable voters if the majority is lost. The finding of the outage covers them.
 pub(super) fn lost_voters(status: &v1::StatusResponse) -> Vec<&v1::MemberStatus> {
-    let voters = || status.members.iter().filter(|member| member.voter);
-    let has_majority = 2 * voters().filter(|member| is_heard(member)).count() > voters().count();
     let has_other_cause = status.recovery.is_some() || !status.fenced.is_empty() || is_stopped_by_primary(status);
-    if status.writable || has_majority || has_other_cause {
+    if status.writable || hears_majority(status) || has_other_cause {
         return Vec::new();
     }
-    voters().filter(|member| member.state() == v1::MemberState::Unreachable).collect()
+    status.members.iter().filter(|member| member.voter && member.state() == v1::MemberState::Unreachable).collect()
 }
 
 fn host(address: &str) -> &str {
@@ -71,7 +69,7 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
         )),
         _ => {}
     }
-    let hosts: BTreeSet<&str> = voting_members(status).map(|member| host(&member.peer_address)).collect();
+    let hosts: BTreeSet<&str> = present_and_future_voters(status).map(|member| host(&member.peer_address)).collect();
     if let (1, Some(host), true) = (hosts.len(), hosts.first(), voters > 1) {
         let nodes = if status.members.iter().any(|member| member.non_voter) { "voters" } else { "nodes" };
         findings.push(risk(
@@ -154,7 +152,7 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
 /// What the next failure would cost.
 fn of_margin(status: &v1::StatusResponse, voters: usize) -> Option<Finding> {
     let is_alone = status.sync.as_ref().is_some_and(|sync| sync.acks == 0 && sync.mode() != v1::SyncMode::Async);
-    if status.writable && voting_members(status).count() > 1 && is_alone {
+    if status.writable && present_and_future_voters(status).count() > 1 && is_alone {
         return Some(risk(
             Kind::NoSyncStandby,
             "commits wait for no standby, so if the primary fails, no other node can take over without a loss",
@@ -235,7 +233,8 @@ fn of_health(status: &v1::StatusResponse, member: &v1::MemberStatus) -> Vec<Find
 
 /// A setting that needs standbys, in a cluster whose standbys are all non-voters.
 fn of_only_non_voters(status: &v1::StatusResponse) -> Option<Finding> {
-    let voters_with_data = voting_members(status).filter(|member| member.role() != v1::MemberRole::Witness).count();
+    let voters_with_data =
+        present_and_future_voters(status).filter(|member| member.role() != v1::MemberRole::Witness).count();
     if voters_with_data > 1 || !status.members.iter().any(|member| member.non_voter) {
         return None;
     }

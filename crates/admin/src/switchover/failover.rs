@@ -126,7 +126,7 @@ fn needs_consent(loss: &str) -> RpcError {
 
 /// What is known of the commits that a failover without the missing nodes loses.
 fn possible_loss(view: &NodeView) -> String {
-    let counted = view.health.all_running().filter(|(_, health)| !health.has_uncounted_wal());
+    let counted = view.health.all_running().filter(|(node, health)| view.cluster.counts_wal_of(*node, &health.report));
     let reached = counted.map(|(_, health)| health.report.wal.end.lsn).max().unwrap_or_default();
     let last = view.cluster.primary().and_then(|last| Some((last.node, view.nodes.get(&last.node)?)));
     let Some((primary, seen)) = last.filter(|(_, seen)| seen.report.wal.end.lsn.is_valid()) else {

@@ -7,7 +7,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use understudy_api::error::RpcError;
 use understudy_member::view::NodeView;
-use understudy_rules::state::majority;
 use understudy_types::WatchExt;
 
 /// A node that has just started hears the others within this time, or within one exchange if that is longer.
@@ -20,18 +19,21 @@ pub const LOST_FOR_GOOD: &str =
 /// Which voters are missing if too few are left for a majority. `None` on a node that does not take part, because it may know
 /// only the members of the past.
 pub fn missing_majority(view: &NodeView) -> Option<String> {
-    let voters = view.cluster.voters();
+    let running = view.cluster.count_voters(|voter| view.health.runs(voter));
+    if running.is_majority() || running.all() == 0 || view.waiting_for.is_some() {
+        return None;
+    }
+
     let name =
         |id: &_| view.cluster.name_of(*id) + if view.waiting.contains_key(id) { " (runs, but waits)" } else { "" };
-    let missing: Vec<String> = voters.iter().filter(|id| !view.health.runs(**id)).map(name).collect();
-    let (left, needed) = (voters.len() - missing.len(), majority(voters.len()));
-    (view.waiting_for.is_none() && !voters.is_empty() && left < needed).then(|| {
-        let (count, missing) = (voters.len(), missing.join(", "));
-        format!(
-            "{left} of {count} voters can be reached, and {needed} are needed: bring back {} of {missing}",
-            needed - left
-        )
-    })
+    let missing = Vec::from_iter(running.missing.iter().map(name)).join(", ");
+    let left = running.found;
+    let needed = running.needed();
+    Some(format!(
+        "{left} of {} voters can be reached, and {needed} are needed: bring back {} of {missing}",
+        running.all(),
+        needed - left
+    ))
 }
 
 /// Fails if this node is cut off from the majority. A change that it began could then take effect at any later time.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use serde::Serialize;
-use understudy_api::status::voting_members;
+use understudy_api::status::present_and_future_voters;
 use understudy_backup::restore::{Leftovers, time_text};
 use understudy_client::Client;
 use understudy_types::{SystemId, command_for};
@@ -110,7 +110,7 @@ impl CarriedOver {
                 if client
                     .preferred_status()
                     .await
-                    .is_ok_and(|status| !status.writable && voting_members(&status).count() > 1)
+                    .is_ok_and(|status| !status.writable && present_and_future_voters(&status).count() > 1)
                 {
                     break;
                 }

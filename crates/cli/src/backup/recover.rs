@@ -10,7 +10,7 @@ use understudy_backup::salvage::intact::IntactPart;
 use understudy_net::tls::TlsFiles;
 use understudy_rules::succession::{Intent, Order, RestoreMethod};
 use understudy_server::config::find_certificates;
-use understudy_server::survivor::{ArchiveGain, Preview, RecoveryReport, Survivor};
+use understudy_server::recover::{ArchiveGain, Preview, RecoveryReport, Survivor};
 use understudy_types::data_dir::IDENTITY;
 use understudy_types::{SystemId, command_for};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use tokio::time::timeout;
-use understudy_api::status::voting_members;
+use understudy_api::status::present_and_future_voters;
 use understudy_api::v1;
 use understudy_client::{Client, Restarted, Stopped};
 
@@ -77,7 +77,7 @@ pub async fn stop(client: &Client, deadline: Duration, args: StopArgs) -> anyhow
 async fn end_segment_while_possible(client: &Client) {
     let Ok(status) = client.preferred_status().await else { return };
     if status.writable
-        && voting_members(&status).count() > 1
+        && present_and_future_voters(&status).count() > 1
         && status.archive.is_some_and(|archive| archive.waiting_bytes > 0)
     {
         client.switch_segment().await.ok();

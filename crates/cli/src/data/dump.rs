@@ -80,7 +80,7 @@ pub fn restored(dir: &Path, range: RangeArgs) -> anyhow::Result<Exit> {
 pub fn salvage(dir: &Path, range: RangeArgs) -> anyhow::Result<Exit> {
     let range = range_of(range)?;
     let mut keys = open_for_owner(dir, || Salvage::open(dir, range.start().clone(), range.end().clone()))?;
-    keys.losses.extend(understudy_server::survivor::given_up_wal(dir));
+    keys.losses.extend(understudy_server::recover::given_up_wal(dir));
     if let Some(fault) = &keys.rebuilt {
         print_note(format!("all keys are read from the WAL, which is complete: {}", one_line(fault)));
     }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use understudy_api::status::{describe, is_healthy, not_working, voting_members};
+use understudy_api::status::{describe, is_healthy, not_working, present_and_future_voters};
 use understudy_api::v1;
 
 use super::preferred::{StatusError, preferred_status, statuses};
@@ -292,7 +292,7 @@ fn outage(status: &v1::StatusResponse) -> Option<String> {
 
 fn check_healthy(status: &v1::StatusResponse) -> Result<(), RestartError> {
     let of_member = || {
-        let member = voting_members(status).find(|member| !is_healthy(member))?;
+        let member = present_and_future_voters(status).find(|member| !is_healthy(member))?;
         Some(format!(
             "{}; bring it back first, so that the restart of another node interrupts nothing",
             describe(member)

@@ -1,6 +1,19 @@
 //! The meaning of a transaction: one function from a transaction and a state to writes and results.
 //!
-//! It uses no clock and no IO but the reads of its [`TxnOverlay`]. The sequencer runs it on the latest state. A reader runs
+//! A transaction is evaluated in two passes, as in etcd:
+//!
+//! ```text
+//! if a = 1 then [put a 2, if a = 1 then [get a]]       on a state in which a is 1
+//!
+//! path     all compares, also the nested one, see the state before the transaction: then, then
+//! follow   the steps of those branches run in order, and each sees the writes before it: the get returns 2
+//! ```
+//!
+//! The writes collect in a [`TxnOverlay`]. After an error the caller drops the overlay, so a transaction has all its effects or
+//! none. The sequencer evaluates one transaction at a time, so each one counts what it reads and returns, and is refused as soon as
+//! it passes a limit.
+//!
+//! Evaluation uses no clock and no IO but the reads of the overlay. The sequencer runs it on the latest state. A reader runs
 //! it on the store at one position; just before a commit, that gives the results of the commit again, so a retry needs
 //! no stored results.
 
@@ -26,13 +39,16 @@ const ITEM_BYTES: usize = 64;
 /// A range deletion with a limit ends after keys of this size, which fit into the smallest WAL segment.
 const LIMITED_DELETE_BYTES_MAX: usize = 256 << 10;
 
+/// One run of a transaction, with what it has used of its limits.
 pub(crate) struct Evaluation<'a, 'd> {
     overlay: &'a mut TxnOverlay<'d>,
+    /// Decides which leases a put may use.
     author: &'a Author,
     /// The cluster clock, from which TTLs count.
     now_ms: u64,
+    /// The keys that compares, ranges and deletions have passed, whether they return them or not.
     keys_visited: usize,
-    /// The values that compares and ranges have read.
+    /// The size of the values that they have read.
     bytes_visited: usize,
     /// The size of the results so far.
     pub result_bytes: usize,
@@ -40,9 +56,10 @@ pub(crate) struct Evaluation<'a, 'd> {
     pub reads: Option<Vec<KeyRange>>,
 }
 
-/// The branch of a transaction, and those of the transactions in it.
+/// The branch that a transaction takes.
 struct Path {
     succeeded: bool,
+    /// One for each transaction in that branch, in the order of the steps.
     nested: Vec<Path>,
 }
 
@@ -82,11 +99,14 @@ impl<'a, 'd> Evaluation<'a, 'd> {
         self.follow(txn, &path)
     }
 
+    /// The first pass: chooses the branches of `txn` and of the transactions in it. It writes nothing.
     fn path(&mut self, txn: &Txn) -> Result<Path, OverlayError> {
+        // The outcome does not depend on the compares after one that fails, so they are not read.
         let mut succeeded = true;
         for compare in &txn.compares {
             succeeded = succeeded && self.holds(compare)?;
         }
+
         let mut nested = Vec::new();
         for step in branch(txn, succeeded) {
             if let Step::Txn(inner) = step {
@@ -96,14 +116,19 @@ impl<'a, 'd> Evaluation<'a, 'd> {
         Ok(Path { succeeded, nested })
     }
 
+    /// The second pass: runs the steps of the branches that `path` has chosen.
     fn follow(&mut self, txn: &Txn, path: &Path) -> Result<TxnResult, OverlayError> {
         let mut nested = path.nested.iter();
         let results = branch(txn, path.succeeded).iter().map(|step| self.step(step, &mut nested));
         Ok(TxnResult { succeeded: path.succeeded, results: results.collect::<Result<_, _>>()? })
     }
 
+    /// Whether `compare` holds. `Exists` and `KeyCount` are about the range as a whole. Every other target must hold for each key
+    /// in the range, or for a missing key if the range is empty.
     fn holds(&mut self, compare: &Compare) -> Result<bool, OverlayError> {
         let Compare { keys, relation, target } = compare;
+
+        // Read no more than the answer needs: a count is decided by one key more than it is compared with.
         let (values, count_max) = match *target {
             Target::Value(_) | Target::Number(_) => (Values::Read, u64::MAX),
             Target::Version(_) | Target::Modified(_) | Target::Created(_) | Target::Writes(_) | Target::Lease(_) => {
@@ -112,12 +137,15 @@ impl<'a, 'd> Evaluation<'a, 'd> {
             Target::Exists(_) => (Values::Omit, 1),
             Target::KeyCount(count) => (Values::Omit, count.saturating_add(1)),
         };
-        let (mut count, mut all_hold) = (0, true);
+
+        let mut count = 0;
+        let mut all_hold = true;
         self.visit(keys, Order::Ascending, values, count_max, |entry| {
             count += 1;
             all_hold = holds_for(compare, Some(&entry));
             if all_hold && count < count_max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
+
         Ok(match target {
             Target::Exists(exists) => relation.holds(&(count > 0), exists),
             Target::KeyCount(expected) => relation.holds(&count, expected),
@@ -131,6 +159,7 @@ impl<'a, 'd> Evaluation<'a, 'd> {
         })
     }
 
+    /// Runs one step. A nested transaction takes the next of the `nested` paths.
     fn step<'p>(
         &mut self,
         step: &Step,
@@ -145,11 +174,13 @@ impl<'a, 'd> Evaluation<'a, 'd> {
                 self.range(keys, limit.unwrap_or(u64::MAX), *order, (!count_only).then_some(*values))?
             }
             Step::Put { key, value, lifetime, previous, mode } => {
+                // Every put continues the metadata of the key. Only one whose outcome depends on the key counts as a read of it.
                 let found = match (previous, mode) {
                     (true, _) | (false, PutMode::KeepValue) => self.get(key, Values::Read)?,
                     (false, PutMode::Existing) => self.get(key, Values::Omit)?,
                     (false, PutMode::Any) => self.overlay.get(Space::User, key, Values::Omit)?,
                 };
+
                 let value = match (mode, &found) {
                     (PutMode::Any, _) | (PutMode::Existing, Some(_)) => value.clone(),
                     (PutMode::KeepValue, Some(found)) => {
@@ -158,6 +189,7 @@ impl<'a, 'd> Evaluation<'a, 'd> {
                     }
                     (_, None) => return Err(Refusal::MissingKey { key: key.clone() }.into()),
                 };
+
                 let previous = self.returned(key, found.clone().filter(|_| *previous))?;
                 self.put(key, found.as_ref(), value, *lifetime)?;
                 StepResult::Put { previous }
@@ -175,11 +207,16 @@ impl<'a, 'd> Evaluation<'a, 'd> {
         })
     }
 
+    /// Reads a key on which the outcome depends.
     fn get(&mut self, key: &Bytes, values: Values) -> Result<Option<VersionedValue>, OverlayError> {
-        self.reads.iter_mut().for_each(|reads| reads.push(KeyRange::single(key.clone())));
+        if let Some(reads) = &mut self.reads {
+            reads.push(KeyRange::single(key.clone()));
+        }
         self.overlay.get(Space::User, key, values)
     }
 
+    /// Passes the entries of `range` to `visitor`, until that breaks. Every read of a range comes here, so this counts it against the
+    /// limits of the whole transaction. `expected` is how many entries the visitor takes at most, and only sizes the reads.
     fn visit(
         &mut self,
         range: &KeyRange,
@@ -188,21 +225,31 @@ impl<'a, 'd> Evaluation<'a, 'd> {
         expected: u64,
         mut visitor: impl FnMut(ScanEntry) -> ControlFlow<()>,
     ) -> Result<(), OverlayError> {
-        self.reads.iter_mut().for_each(|reads| reads.push(range.clone()));
+        // The outcome depends on the whole range, because a key could appear anywhere in it.
+        if let Some(reads) = &mut self.reads {
+            reads.push(range.clone());
+        }
+
         let expected = usize::try_from(expected).unwrap_or(usize::MAX);
-        let (keys, bytes) = (&mut self.keys_visited, &mut self.bytes_visited);
         let unread = self.overlay.visit(&Visit { space: Space::User, range, order, values, expected }, |entry| {
-            (*keys, *bytes) = (*keys + 1, *bytes + entry.value.len());
-            if *keys > TXN_KEYS_MAX || *bytes > TXN_READ_BYTES_MAX { ControlFlow::Break(()) } else { visitor(entry) }
+            self.keys_visited += 1;
+            self.bytes_visited += entry.value.len();
+            let is_over = self.keys_visited > TXN_KEYS_MAX || self.bytes_visited > TXN_READ_BYTES_MAX;
+            if is_over { ControlFlow::Break(()) } else { visitor(entry) }
         })?;
+
+        // A visit that a limit has cut short must not pass for a complete one.
         if self.keys_visited > TXN_KEYS_MAX {
             return Err(too_much(TXN_KEYS_MAX, "keys in its ranges"));
         }
         self.count_read(0)?;
-        unread.map_or(Ok(()), |_| Err(too_much(TXN_PAGES_MAX, "pages of ranges and of recently deleted keys to read")))
+        if unread.is_some() {
+            return Err(too_much(TXN_PAGES_MAX, "pages of ranges and of recently deleted keys to read"));
+        }
+        Ok(())
     }
 
-    /// `values` is `None` if only the count is wanted.
+    /// Returns up to `limit` entries, and whether there are more. `values` is `None` if only the count is wanted.
     fn range(
         &mut self,
         keys: &KeyRange,
@@ -210,7 +257,10 @@ impl<'a, 'd> Evaluation<'a, 'd> {
         order: Order,
         values: Option<Values>,
     ) -> Result<StepResult, OverlayError> {
-        let (mut entries, mut count, mut more) = (Vec::new(), 0, false);
+        let mut entries = Vec::new();
+        let mut count = 0;
+        let mut more = false;
+        // This ends the visit early. The refusal comes when the entries are returned.
         let mut bytes = self.result_bytes;
         self.visit(keys, order, values.unwrap_or(Values::Omit), limit.saturating_add(1), |entry| {
             more = count == limit;
@@ -226,6 +276,7 @@ impl<'a, 'd> Evaluation<'a, 'd> {
         Ok(StepResult::Range { items: self.returned_all(entries)?, count, more })
     }
 
+    /// Writes a key, which `found` describes if it exists.
     fn put(
         &mut self,
         key: &Bytes,
@@ -246,8 +297,11 @@ impl<'a, 'd> Evaluation<'a, 'd> {
         Ok(())
     }
 
+    /// Deletes the keys of a range. With a `limit`, it may stop early, and then names the next key.
     fn delete(&mut self, keys: &KeyRange, limit: Option<u64>, previous: bool) -> Result<DeletedKeys, OverlayError> {
-        let (mut entries, mut next, mut key_bytes) = (Vec::new(), None, 0);
+        let mut entries = Vec::new();
+        let mut next = None;
+        let mut key_bytes = 0;
         let values = if previous { Values::Read } else { Values::Omit };
         // Without results, this bounds the memory of keys that no commit could hold.
         let mut bytes = if previous { self.result_bytes } else { 0 };
@@ -261,17 +315,24 @@ impl<'a, 'd> Evaluation<'a, 'd> {
             entries.push(entry);
             if bytes > TXN_RESULT_BYTES_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        entries.iter().for_each(|entry| self.overlay.set(&entry.key, Some(entry.meta), None));
+
+        for entry in &entries {
+            self.overlay.set(&entry.key, Some(entry.meta), None);
+        }
+
+        // Check after each deletion, because one step can write any number of keys.
         let (keys_written, bytes_written) = self.overlay.written();
         if bytes.max(bytes_written) > TXN_RESULT_BYTES_MAX {
             return Err(too_much(TXN_RESULT_BYTES_MAX, "bytes of entries to delete"));
         }
         at_most("the transaction", keys_written, COMMIT_OPERATIONS_MAX, "keys to write")?;
+
         self.count_result(next.as_ref().map_or(0, Bytes::len))?;
         let count = entries.len() as u64;
         Ok(DeletedKeys { count, previous: if previous { self.returned_all(entries)? } else { Vec::new() }, next })
     }
 
+    /// Adds to a decimal number, and returns the sum. A missing key counts as zero, and only such a key gets the `ttl`.
     fn increment(&mut self, key: &Bytes, by: i64, ttl: Option<Duration>) -> Result<i64, OverlayError> {
         let found = self.get(key, Values::Read)?;
         let (value, lifetime) = match &found {
@@ -280,6 +341,7 @@ impl<'a, 'd> Evaluation<'a, 'd> {
             }
             None => (0, ttl.map_or(Lifetime::Unlimited, Lifetime::Ttl)),
         };
+
         let sum = value.checked_add(by).ok_or_else(|| Refusal::Overflow { key: key.clone(), value, by })?;
         self.put(key, found.as_ref(), sum.to_string().into(), lifetime)?;
         Ok(sum)
@@ -289,6 +351,7 @@ impl<'a, 'd> Evaluation<'a, 'd> {
         Ok(self.returned_all(found.map(|found| ScanEntry::new(key.clone(), found)))?.pop())
     }
 
+    /// Makes results of `entries`, and counts their size.
     fn returned_all(&mut self, entries: impl IntoIterator<Item = ScanEntry>) -> Result<Vec<Item>, OverlayError> {
         let items = entries.into_iter().map(|entry| {
             self.count_result(returned_bytes(&entry))?;
@@ -308,10 +371,9 @@ impl<'a, 'd> Evaluation<'a, 'd> {
     fn count_result(&mut self, bytes: usize) -> Result<(), OverlayError> {
         self.result_bytes += bytes;
         if self.result_bytes > TXN_RESULT_BYTES_MAX {
-            Err(too_much(TXN_RESULT_BYTES_MAX, "bytes of results"))
-        } else {
-            Ok(())
+            return Err(too_much(TXN_RESULT_BYTES_MAX, "bytes of results"));
         }
+        Ok(())
     }
 }
 

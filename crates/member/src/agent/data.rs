@@ -213,7 +213,7 @@ impl Agent {
         // The primary may fail while this node has no data and plans no elections. So a Raft leader first waits until
         // it has transferred leadership, which happens because it is no longer fit to lead.
         let could_lead = |voter: &NodeId| *voter != self.node.me.node_id && self.health.runs(*voter);
-        is_at_rest && !is_electing && !(self.leader.is_some() && self.cluster.voters().iter().any(could_lead))
+        is_at_rest && !is_electing && !(self.leader.is_some() && self.cluster.present_voters().iter().any(could_lead))
     }
 }
 

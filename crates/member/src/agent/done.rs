@@ -139,11 +139,11 @@ impl Agent {
         for (node, report) in self.table.reports() {
             sync.on_report(node, report);
         }
-        let claim = Claim { timeline, voters: self.cluster.voters(), engine: engine.clone() };
+        let claim = Claim { timeline, voters: self.cluster.present_voters(), engine: engine.clone() };
         self.node.confirmer.claim(Some(claim)).await;
         self.node.upstream.set_sealed_for(TimelineId::NONE);
         self.node.upstream.serve(self.cluster.timeline_history(), Some(sync.clone()));
-        let running = self.cluster.voting_members().filter(|node| self.health.runs(*node)).collect();
+        let running = self.cluster.present_and_future_voters().filter(|node| self.health.runs(*node)).collect();
         let primary_health = PrimaryHealth::begin(self.predecessor_lacked_standbys(), running, self.table.now_ms());
         self.role = Role::Primary(Primary {
             timeline,

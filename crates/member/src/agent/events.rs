@@ -66,7 +66,7 @@ impl Agent {
             self.trace_phase(new, self.primary_heard_at());
             self.outage.phase_changed(new, self.primary_heard_at());
         }
-        let was_voter = self.cluster.voters().contains(&self.node.me.node_id);
+        let was_voter = self.cluster.present_voters().contains(&self.node.me.node_id);
         let voters_changed = new.voters_generation != self.cluster.voters_generation;
         self.cluster = Arc::new(new.clone());
         let removed = RemovedNodes::of(new);
@@ -105,18 +105,18 @@ impl Agent {
     /// Takes over new voters. Returns only after the confirmer counts majorities among them: from then on the reports
     /// of this node contain the new generation, and the Raft leader may make the next change (INV-LINEAR).
     async fn on_voters(&self, was_voter: bool) {
-        let names: Vec<String> = self.cluster.voters().iter().map(|id| self.cluster.name_of(*id)).collect();
+        let names: Vec<String> = self.cluster.present_voters().iter().map(|id| self.cluster.name_of(*id)).collect();
         tracing::info!(voters = names.join(","), "the voters changed");
         self.publish_voter_state();
         if !was_voter {
             self.assume_full_lease();
         }
-        self.node.confirmer.set_voters(self.cluster.voters()).await;
+        self.node.confirmer.set_voters(self.cluster.present_voters()).await;
     }
 
     /// INV-LINEAR: a voter assumes that it has just granted a full lease.
     fn assume_full_lease(&self) {
-        if self.cluster.voters().contains(&self.node.me.node_id) {
+        if self.cluster.present_voters().contains(&self.node.me.node_id) {
             self.node
                 .voter_state
                 .send_modify(|voter_state| voter_state.grants.became_voter(boot_ms(&*self.node.machine.clock)));

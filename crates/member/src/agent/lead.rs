@@ -157,7 +157,7 @@ fn why_blocked(plan: &Plan, cluster: &ClusterState, nodes: &Assessment) -> Optio
 fn describe_blocked_election(blocked: &BlockedElection, cluster: &ClusterState, nodes: &Assessment) -> String {
     // While the old primary runs and the WAL of every running node counts, the election only waits for seals.
     let is_primary_down = cluster.primary().is_some_and(|primary| !nodes.runs(primary.node));
-    let is_stuck = is_primary_down || nodes.all_running().any(|(_, health)| health.has_uncounted_wal());
+    let is_stuck = is_primary_down || nodes.has_unusable_wal();
 
     if blocked.safe_override && is_stuck {
         format!("{blocked}; {}", last_resort(cluster, nodes))

@@ -67,7 +67,7 @@ pub(crate) fn check(config: &NodeConfig, files: &Arc<dyn Files>, me: NodeId) -> 
 
     let loss = match PromiseFile::open(Arc::clone(files), dir, true) {
         Ok(_) => None,
-        Err(DataDirError::PromisesLost { why, .. }) if has_peers || read_state(dir, me)?.voters().len() > 1 => {
+        Err(DataDirError::PromisesLost { why, .. }) if has_peers || read_state(dir, me)?.present_voters().len() > 1 => {
             Some(Loss::Promises(format!("its file promises is lost: {why}")))
         }
         Err(error) => return Err(error.into()),

@@ -113,7 +113,7 @@ pub(crate) fn set_data_aside(dir: &Path, _: &Proof) -> Moved {
 }
 
 /// Returns where the store is kept; `None` if there is none.
-pub(super) fn set_store_aside(dir: &Path, _: &Proof) -> Result<Option<PathBuf>, DataDirError> {
+pub(crate) fn set_store_aside(dir: &Path, _: &Proof) -> Result<Option<PathBuf>, DataDirError> {
     if !exists(&dir.join(STORE))? {
         return Ok(None);
     }

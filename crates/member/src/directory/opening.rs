@@ -132,7 +132,7 @@ impl DataOpener {
 }
 
 /// Why the WAL in `dir` may be one that the node has given up, and that has returned with its disk. Blocks on IO.
-pub(super) fn replaced_wal(dir: &Path, promises: Promises) -> Result<Option<String>, DataDirError> {
+pub(crate) fn replaced_wal(dir: &Path, promises: Promises) -> Result<Option<String>, DataDirError> {
     let serial = dir.join(WAL_SERIAL);
     let stored = small_file::read(&RealFiles, &serial).map_err(FileError::of("read", &serial))?.intact();
     let is_replaced = promises.wal_serial > 0 && !promises.damaged && stored != Some(promises.wal_serial);
@@ -141,7 +141,7 @@ pub(super) fn replaced_wal(dir: &Path, promises: Promises) -> Result<Option<Stri
 }
 
 /// The fault on which the engine of an earlier process has failed. Blocks on IO.
-pub(super) fn last_failure(dir: &Path) -> Result<Option<String>, DataDirError> {
+pub(crate) fn last_failure(dir: &Path) -> Result<Option<String>, DataDirError> {
     let path = dir.join(DAMAGE_FOUND);
     let text = read_file(&RealFiles, &path).map_err(FileError::of("read", &path))?;
     Ok(text.map(|bytes| String::from_utf8_lossy(&bytes).trim_end().to_owned()))

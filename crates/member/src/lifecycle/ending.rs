@@ -10,13 +10,13 @@ use understudy_backup::repository::lifecycle::{EndNote, EndReason};
 use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_rules::lifecycle::{Demotion, Fence, SuccessorKind};
 use understudy_rules::settings::{ArchiveMode, Settings};
+use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::Command;
-use understudy_rules::state::{ClusterState, majority};
 use understudy_types::{Position, WatchExt};
 
-use crate::directory::users;
 use crate::node::NodeHandles;
 use crate::tasks::Task;
+use crate::users;
 use crate::view::NodeView;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -48,8 +48,7 @@ fn due(view: &NodeView) -> Option<EndReason> {
 }
 
 fn has_majority(view: &NodeView) -> bool {
-    let voters = view.cluster.voters();
-    voters.iter().filter(|voter| view.health.runs(**voter)).count() >= majority(voters.len())
+    view.cluster.has_majority(|voter| view.health.runs(voter))
 }
 
 /// Each step may be repeated, so the next primary simply begins again. Runs until it is dropped.

@@ -54,7 +54,7 @@ pub(crate) async fn raise_to_oldest(node: &NodeHandles) {
             return;
         }
 
-        let voters = state.voters();
+        let voters = state.present_voters();
         let missing = not_upgraded(node, state, &voters).await;
         if voters.len() - missing.len() < majority(voters.len()) {
             node.report_waiting_to_join(format!(

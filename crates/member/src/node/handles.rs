@@ -18,12 +18,12 @@ use understudy_types::{ClusterVersion, SegmentSize, SystemId, WatchExt};
 
 use super::{NodeConfig, NodeObserver};
 use crate::agent::upstream::Upstream;
-use crate::directory::recovery::Promoter;
 use crate::directory::vanish::WatchedPaths;
 use crate::machine::Machine;
 use crate::mesh::admission::PeerFilter;
 use crate::mesh::confirmer::Confirmer;
 use crate::mesh::{LocalNode, MeshHandles, OutgoingHeartbeat, VoterState};
+use crate::restored::Promoter;
 use crate::tasks::TaskProblems;
 use crate::view::NodeView;
 

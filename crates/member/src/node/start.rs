@@ -17,10 +17,10 @@ use understudy_types::{FileError, SystemId, WatchExt};
 use super::{NodeConfig, NodeError};
 use crate::directory::identity::DataDirError;
 use crate::directory::lost_raft_state::Loss;
-use crate::directory::recovery::StandbyOf;
 use crate::directory::start::{DataDir, state_of};
 use crate::exposure::Unprotected;
 use crate::mesh::admission::PeerFilter;
+use crate::restored::StandbyOf;
 use crate::view::RecoveryState;
 
 const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@
 //! | term | meaning |
 //! |---|---|
 //! | sealed | the node reported a complete seal for exactly the timeline of this election |
-//! | counted | sealed, holds data, undamaged and in service: its WAL counts |
+//! | counted | sealed, [its WAL counts](ClusterState::counts_wal_of), and the election has not [given it up](mod@decide) |
 //! | position | the end of the longest prefix of a node's WAL that lies on the timeline history in Raft |
 //! | S | the highest position of the counted nodes: the new timeline begins there |
 //! | F | the highest LSN that may have been acknowledged: the new timeline starts with this safe LSN |
@@ -23,22 +23,22 @@
 //! Nodes are compared by position, never by plain LSN, and only with reports that are recent.
 
 mod blocked;
-mod late;
+mod decide;
 mod qualify;
 mod rank;
 mod rehearsal;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use understudy_types::{Incarnation, Lsn, NodeId, Position, SyncMode};
 
 pub use self::blocked::{BlockedElection, UnmetCondition};
-pub use self::late::decide_late;
+pub use self::decide::{Patience, decide};
 pub(crate) use self::qualify::members_needed;
 pub use self::qualify::{Basis, QualifiedReports, highest_acknowledged, may_promote};
 pub use self::rank::{Criterion, NotWinner, Ranking, rank};
 pub use self::rehearsal::{NoSuccessor, after_failure, check_outranks_primary, last_resort, rehearse, successor};
-use crate::health::assess::{Assessment, Handicap};
+use crate::health::assess::Assessment;
 use crate::health::observation::{FetchOrder, NodeReport, WalReport};
 use crate::state::{ClusterState, SyncList};
 use crate::sync::async_lag::RecentPadding;
@@ -79,181 +79,6 @@ pub struct Promotion {
     pub is_lossy: bool,
     /// Why `node` has won.
     pub ranking: Ranking,
-}
-
-/// Decides the election of `state` from `reports`.
-///
-/// `primary_end` is the last known position of the old primary, dead or alive. Only mode `async` uses this position.
-pub fn decide(
-    state: &ClusterState,
-    reports: &Reports<'_>,
-    primary_end: Option<Lsn>,
-    nodes: &Assessment,
-) -> Result<Decision, BlockedElection> {
-    let decision = choose(state, reports, primary_end, nodes)?;
-
-    // In mode `async`, the WAL of the source may have been acknowledged, so the winner keeps trying to fetch it. The
-    // caller gives it up later, with `decide_without_unreachable`.
-    if state.sync.mode == SyncMode::Async {
-        return Ok(decision);
-    }
-    Ok(give_up_failing_source(state, reports, primary_end, nodes, decision))
-}
-
-/// Like [`decide`], but gives up WAL that no candidate can fetch.
-///
-/// The election is then decided without the nodes that have this WAL (INV-ALIVE). If the other nodes qualify without
-/// them, nothing acknowledged is lost. In mode `async`, the WAL that is given up counts as lost.
-pub fn decide_without_unreachable(
-    state: &ClusterState,
-    reports: &Reports<'_>,
-    primary_end: Option<Lsn>,
-    nodes: &Assessment,
-) -> Result<Decision, BlockedElection> {
-    let blocked = match choose(state, reports, primary_end, nodes) {
-        Ok(decision) => return Ok(give_up_failing_source(state, reports, primary_end, nodes, decision)),
-        Err(blocked) => blocked,
-    };
-
-    // Giving up WAL can help only if the reports qualify, and just a candidate is missing.
-    let padding = primary_padding(state, nodes);
-    let Ok(QualifiedReports { positions, switch_lsn, .. }) = may_promote(state, reports, primary_end, &padding) else {
-        return Err(blocked);
-    };
-
-    // The old primary has come at least as far as S, so the WAL that is given up counts for `max_lag_on_failover`.
-    let primary_end = primary_end.max(Some(switch_lsn));
-    let has_newest_wal = |node: NodeId| positions.get(&node) == Some(&switch_lsn);
-    let decide = |state: &_, reports: &Reports<'_>| decide_without_unreachable(state, reports, primary_end, nodes);
-    decide_without(has_newest_wal, state, reports, decide).map_err(|_| blocked)
-}
-
-/// Checks that `reports` allow a promotion, and chooses the winner. No WAL is given up.
-fn choose(
-    state: &ClusterState,
-    reports: &Reports<'_>,
-    primary_end: Option<Lsn>,
-    nodes: &Assessment,
-) -> Result<Decision, BlockedElection> {
-    let qualified = may_promote(state, reports, primary_end, &primary_padding(state, nodes))?;
-    let ranking = rank(state, reports, &qualified, nodes)?;
-
-    // The ranking names a source if the winner is behind S.
-    if let Some(source) = ranking.source {
-        let election = state.newest_timeline();
-        let order = FetchOrder { election, winner: ranking.winner, source, until: qualified.switch_lsn };
-        return Ok(Decision::Fetch { order, ranking });
-    }
-    Ok(promote(state, &qualified, ranking))
-}
-
-/// The decision to promote the winner of `ranking`, which must have all WAL up to S.
-fn promote(state: &ClusterState, qualified: &QualifiedReports, ranking: Ranking) -> Decision {
-    debug_assert!(
-        qualified.safe_lsn <= qualified.switch_lsn,
-        "INV-DURABLE: a new timeline begins at or above the highest LSN that may have been acknowledged"
-    );
-    debug_assert!(
-        qualified.positions.get(&ranking.winner).is_some_and(|position| *position >= qualified.switch_lsn),
-        "INV-DURABLE: the promoted node has all WAL up to the beginning of its timeline"
-    );
-
-    Decision::Promote(Promotion {
-        node: ranking.winner,
-        incarnation: ranking.incarnation,
-        switch_lsn: qualified.switch_lsn,
-        safe_lsn: qualified.safe_lsn,
-        sync: new_sync_list(state, qualified, ranking.winner),
-        is_lossy: qualified.basis == Basis::LossAccepted,
-        ranking,
-    })
-}
-
-/// Decides again without the source of the fetch in `decision`, if a fetch has failed in this election or this one is
-/// likely to fail. Returns `decision` if there is no such fetch, or no better decision.
-///
-/// If the other nodes qualify without the source, its WAL is not needed (INV-ALIVE): outside mode `async`, that WAL
-/// contains nothing that was acknowledged at `remote_write` or above.
-fn give_up_failing_source(
-    state: &ClusterState,
-    reports: &Reports<'_>,
-    primary_end: Option<Lsn>,
-    nodes: &Assessment,
-    decision: Decision,
-) -> Decision {
-    let Decision::Fetch { order: FetchOrder { winner, source, until, .. }, .. } = decision else { return decision };
-    let is_async = state.sync.mode == SyncMode::Async;
-
-    // The report of a failed fetch names no source, so that fetch may have had another one.
-    let could_not_fetch = |report: &&NodeReport| report.health.could_not_fetch == Some(state.newest_timeline());
-    let has_winner_failed = reports.get(&winner).is_some_and(could_not_fetch);
-    // Each attempt may take seconds. Only in mode `async` is the WAL worth an attempt of every candidate.
-    let has_failed = if is_async { has_winner_failed } else { reports.values().any(could_not_fetch) };
-    // A source with this handicap is a primary from which the standbys have just tried for seconds to get WAL.
-    let would_fail = !is_async && nodes.of(source).is_some_and(|health| health.has(Handicap::WithoutStandbys));
-    if !has_failed && !would_fail {
-        return decision;
-    }
-
-    let is_source = |node: NodeId| node == source;
-    let end = primary_end.max(Some(until));
-    let decide = |state: &_, reports: &Reports<'_>| decide_without_unreachable(state, reports, end, nodes);
-    if let Ok(without_source) = decide_without(is_source, state, reports, decide) {
-        return without_source;
-    }
-
-    // The source's WAL is needed. The ranking prefers nodes whose fetch has not failed, so if the winner's has, no
-    // equally healthy candidate is left to try.
-    if has_winner_failed && let Some(promotion) = promote_without_fetch(state, reports, primary_end, nodes) {
-        return promotion;
-    }
-    decision
-}
-
-/// Promotes the best candidate that has all WAL up to S, whatever its handicaps; `None` without such a candidate.
-/// Otherwise healthier nodes would try to fetch that WAL forever (INV-ALIVE).
-fn promote_without_fetch(
-    state: &ClusterState,
-    reports: &Reports<'_>,
-    primary_end: Option<Lsn>,
-    nodes: &Assessment,
-) -> Option<Decision> {
-    let qualified = may_promote(state, reports, primary_end, &primary_padding(state, nodes)).ok()?;
-
-    let mut up_to_date = qualified.clone();
-    up_to_date.positions.retain(|_, position| *position >= qualified.switch_lsn);
-    let ranking = rank(state, reports, &up_to_date, nodes).ok()?;
-
-    // The new sync list is chosen among all counted nodes, also those that are behind S.
-    Some(promote(state, &qualified, ranking))
-}
-
-/// Calls `decide` without the data of the nodes that `is_given_up` selects, although these nodes run.
-fn decide_without(
-    is_given_up: impl Fn(NodeId) -> bool,
-    state: &ClusterState,
-    reports: &Reports<'_>,
-    decide: impl FnOnce(&ClusterState, &Reports<'_>) -> Result<Decision, BlockedElection>,
-) -> Result<Decision, BlockedElection> {
-    // These nodes are treated as out of service, so that their seals still count, but their WAL does not.
-    let mut given_up = Vec::new();
-    for (node, report) in reports {
-        if is_given_up(*node) {
-            let mut report = NodeReport::clone(report);
-            report.health.stays_out = Some("no candidate can fetch its WAL".to_owned());
-            given_up.push((*node, report));
-        }
-    }
-    let mut reports = reports.clone();
-    reports.extend(given_up.iter().map(|(node, report)| (*node, report)));
-
-    // An operator who has accepted a loss did not mean the commits of nodes that run.
-    let mut state = state.clone();
-    if let Some(election) = &mut state.election {
-        election.loss_accepted = false;
-    }
-
-    decide(&state, &reports)
 }
 
 /// The sync list of the new timeline: the other eligible counted nodes that have everything up to F. This list is
@@ -320,13 +145,15 @@ fn primary_wal<'a>(state: &ClusterState, nodes: &'a Assessment) -> Option<&'a Wa
 }
 
 /// The positions of the counted nodes.
-fn counted_positions(state: &ClusterState, reports: &Reports<'_>) -> BTreeMap<NodeId, Lsn> {
+fn counted_positions(
+    state: &ClusterState,
+    reports: &Reports<'_>,
+    given_up: &BTreeSet<NodeId>,
+) -> BTreeMap<NodeId, Lsn> {
     let history = state.timeline_history();
     let mut positions = BTreeMap::new();
     for (node, report) in reports {
-        let holds_data = state.members.get(node).is_some_and(|member| member.kind.has_data());
-        let is_usable = !report.health.damaged && report.health.stays_out.is_none();
-        if !holds_data || !is_usable || !is_sealed(state, report) {
+        if !state.counts_wal_of(*node, report) || given_up.contains(node) || !is_sealed(state, report) {
             continue;
         }
 

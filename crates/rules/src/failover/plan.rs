@@ -33,7 +33,7 @@ use understudy_types::{NodeId, TimelineId};
 
 pub use self::leadership::is_fit_to_lead;
 pub use self::suspect::{OPEN_MS_MAX, Suspicion, suspect};
-use crate::failover::election::{BlockedElection, Decision, Ranking, decide, decide_late, is_sealed, primary_end};
+use crate::failover::election::{BlockedElection, Decision, Patience, Ranking, decide, is_sealed, primary_end};
 use crate::failover::exchange_ms_max;
 use crate::failover::outcome::passed_over;
 use crate::health::assess::Assessment;
@@ -174,10 +174,10 @@ fn seal_grace_ms(state: &ClusterState, nodes: &Assessment, node: NodeId) -> u64 
 /// Whether the `non_voter` has reported WAL that no running voter has. An election without its seal would lose that WAL.
 fn has_unique_wal(state: &ClusterState, nodes: &Assessment, non_voter: NodeId) -> bool {
     let wal_end = |node| {
-        let end = nodes.running(node).filter(|health| !health.has_uncounted_wal())?.report.wal.end;
+        let end = nodes.running(node).filter(|health| state.counts_wal_of(node, &health.report))?.report.wal.end;
         Some((end.timeline, end.lsn))
     };
-    wal_end(non_voter) > state.voting_members().filter_map(wal_end).max()
+    wal_end(non_voter) > state.present_and_future_voters().filter_map(wal_end).max()
 }
 
 /// Plans the next step of the open election: a promotion, a fetch, or nothing yet.
@@ -187,12 +187,9 @@ fn continue_election(state: &ClusterState, nodes: &Assessment, unix_time_ms: i64
         return Plan::default();
     }
 
-    // Early in an election, some connections may still be missing, so WAL is not given up as unreachable yet, and most
-    // fetches end soon.
     let is_early = nodes.phase_ms < state.settings.primary_timeout_ms;
-    let decide = if is_early { decide } else { decide_late };
-
-    match decide(state, &nodes.reports(), primary_end(state, nodes), nodes) {
+    let patience = if is_early { Patience::Early } else { Patience::Late };
+    match decide(state, &nodes.reports(), primary_end(state, nodes), nodes, patience) {
         Ok(Decision::Promote(promotion)) => {
             let command = Command::Promote {
                 generation: state.generation,
@@ -219,7 +216,7 @@ fn continue_election(state: &ClusterState, nodes: &Assessment, unix_time_ms: i64
 
 /// Whether `count` voters are a majority.
 fn is_majority(state: &ClusterState, count: usize) -> bool {
-    count >= majority(state.voters().len())
+    count >= majority(state.present_voters().len())
 }
 
 #[cfg(test)]

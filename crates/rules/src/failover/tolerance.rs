@@ -27,8 +27,8 @@ pub fn tolerance(state: &ClusterState, nodes: &Assessment) -> Tolerance {
     let acks = usize::try_from(state.sync.acks).unwrap_or(usize::MAX);
     let primary = state.primary().map(|primary| primary.node);
     let is = |node: NodeId, test: fn(&Health) -> bool| nodes.of(node).is_some_and(test);
-    let voters = state.voters();
-    let votes = voters.iter().filter(|node| is(**node, Health::votes)).count().saturating_sub(majority(voters.len()));
+    let voting = state.count_voters(|voter| is(voter, Health::votes));
+    let votes = voting.found.saturating_sub(voting.needed());
     let others = || state.members.iter().filter(|(node, _)| Some(**node) != primary);
     let sound = || others().filter(|(node, member)| member.is_eligible() && is(**node, Health::is_sound));
     let has_successor = after_failure(state, nodes).is_ok_and(|next| is(next.winner, Health::is_sound));
@@ -43,7 +43,7 @@ pub fn tolerance(state: &ClusterState, nodes: &Assessment) -> Tolerance {
     let for_writes = votes.min(candidates).min(to_spare).min(with_data);
 
     // A majority that this node does not hear may have changed the sync list.
-    let is_list_current = voters.iter().filter(|node| nodes.runs(**node)).count() >= majority(voters.len());
+    let is_list_current = state.has_majority(|voter| nodes.runs(voter));
     let for_data = if is_list_current { acks.min(standbys.count()) } else { 0 };
     Tolerance { for_writes, for_data }
 }
@@ -52,7 +52,7 @@ pub fn tolerance(state: &ClusterState, nodes: &Assessment) -> Tolerance {
 ///
 /// The state may be stale. A standby may have left the sync list since, and a majority of other members may have replaced a primary.
 pub fn is_last_writer(state: &ClusterState, node: NodeId, sealed: TimelineId) -> bool {
-    let members = state.voting_members().count();
+    let members = state.present_and_future_voters().count();
     let is_primary = state.primary().is_some_and(|primary| primary.node == node);
     let needs_its_seal = majority(members) == members;
     is_primary && (members == 1 || (needs_its_seal && sealed <= state.timeline()))
@@ -85,10 +85,9 @@ pub enum Shortage {
 
 /// What writes lack if only the nodes of `left` run. If the primary is not among them, it has handed its role over.
 pub fn shortage(state: &ClusterState, nodes: &Assessment, left: &BTreeSet<NodeId>) -> Option<Shortage> {
-    let voters = state.voters();
-    let running = voters.intersection(left).filter(|node| nodes.of(**node).is_some_and(Health::votes)).count();
-    if running < majority(voters.len()) {
-        return Some(Shortage::Voters { running, all: voters.len() });
+    let running = state.count_voters(|voter| left.contains(&voter) && nodes.of(voter).is_some_and(Health::votes));
+    if !running.is_majority() {
+        return Some(Shortage::Voters { running: running.found, all: running.all() });
     }
     let works = |node: &NodeId| left.contains(node) && nodes.receives_wal(*node);
     let candidates = state.members.iter().filter(|(node, member)| member.is_eligible() && works(node));

@@ -91,11 +91,6 @@ impl Health {
         self.runs() && self.gravest(|effects| effects.no_wal).is_none() && !self.report.health.space.refuses_wal
     }
 
-    /// Whether elections ignore the node's WAL even while the node runs.
-    pub fn has_uncounted_wal(&self) -> bool {
-        self.has(Handicap::Damaged) || self.has(Handicap::OutOfService)
-    }
-
     /// Whether the node would accept writes if it was promoted.
     pub fn is_sound(&self) -> bool {
         self.runs() && !self.handicaps.iter().any(|handicap| handicap.hinders())
@@ -360,6 +355,11 @@ impl Assessment {
         !health.takes_wal() || (health.report.stream_state == StreamState::Catchup && !self.starves(node))
     }
 
+    /// Whether a node runs whose WAL is damaged or out of service, so that an election cannot end just by waiting for seals.
+    pub fn has_unusable_wal(&self) -> bool {
+        self.all_running().any(|(_, health)| !health.report.has_usable_wal())
+    }
+
     /// Whether `node` has been able to acknowledge commits for so long that it has had time to connect to the primary, and the
     /// primary has had time to report that.
     pub fn is_ready_standby(&self, node: NodeId) -> bool {
@@ -403,13 +403,13 @@ impl Assessment {
 
     /// How many running voters have lost their connections to `node` and cannot reconnect.
     pub fn lost_by(&self, state: &ClusterState, node: NodeId) -> usize {
-        let voters = state.voters().into_iter().filter_map(|voter| self.running(voter));
+        let voters = state.present_voters().into_iter().filter_map(|voter| self.running(voter));
         voters.filter(|voter| voter.report.peers.lost.contains(&node)).count()
     }
 
     /// Whether a majority of voters has [lost](Self::lost_by) its connections to `node`.
     pub fn is_lost(&self, state: &ClusterState, node: NodeId) -> bool {
-        self.lost_by(state, node) >= majority(state.voters().len())
+        self.lost_by(state, node) >= majority(state.present_voters().len())
     }
 
     /// Whether `node` does not answer the Raft leader, or does not hear it.

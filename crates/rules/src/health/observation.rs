@@ -109,6 +109,12 @@ impl NodeReport {
         self.role == NodeRole::Primary && self.timeline == timeline
     }
 
+    /// Whether the node's WAL, if it has one, contains all that the node has acknowledged, and stays as it is. A guard that knows
+    /// the cluster asks [`ClusterState::counts_wal_of`](crate::state::ClusterState::counts_wal_of).
+    pub fn has_usable_wal(&self) -> bool {
+        !self.health.damaged && self.health.stays_out.is_none()
+    }
+
     /// Whether this report differs from the `old` one in something that other nodes may be waiting for.
     pub fn differs_urgently_from(&self, old: &Self) -> bool {
         old.incarnation != self.incarnation
@@ -136,14 +142,27 @@ impl NodeReport {
     }
 }
 
-/// The positions in a node's WAL.
+/// The positions in a node's WAL. All are zero while its data is not open, and on a witness.
+///
+/// The fields are read one after the other while the WAL grows, so their order holds for the node, but not within one report. After a
+/// complete seal, the WAL stands still unless the node fetches. An LSN can be compared with that of another node only by
+/// [`TimelineHistory::position`](understudy_types::TimelineHistory::position), because timelines use LSNs again.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WalReport {
-    /// The end of the written WAL and the timeline of its last record.
+    /// The end of the written WAL and the timeline of its last record. It goes back only when the node gives up WAL that is not
+    /// on the timeline history, or is seeded.
     pub end: Position,
+    /// The WAL up to here survives a crash, and only this part counts in an election.
+    ///
+    /// Invariant: at most `end`, and equal to it after a complete seal or fetch.
     pub flush_lsn: Lsn,
+    /// Readers of this node see the commits up to here.
+    ///
+    /// Invariant: at most `safe_lsn` (INV-VISIBLE). If it lies beyond the node's position on the history, the node needs a seed.
     pub apply_lsn: Lsn,
     /// The highest safe LSN that the node knows.
+    ///
+    /// Invariant: no failover takes WAL up to here back, except in mode `async` or with an accepted loss (INV-DURABLE).
     pub safe_lsn: Lsn,
     /// WAL from this LSN on must be kept for the node, because it is being seeded or does not stream yet after that.
     pub needed_from: Option<Lsn>,

@@ -24,7 +24,7 @@ pub fn check(state: &ClusterState, nodes: &Assessment) -> Result<(), String> {
     if state.leaving == Some(me) {
         return Err("this node is being removed".to_owned());
     }
-    if state.joining == Some(me) || !(state.voters().contains(&me) || state.is_non_voter(me)) {
+    if state.joining == Some(me) || !(state.present_voters().contains(&me) || state.is_non_voter(me)) {
         return Err("this node is not a voter yet".to_owned());
     }
 
@@ -33,7 +33,7 @@ pub fn check(state: &ClusterState, nodes: &Assessment) -> Result<(), String> {
 }
 
 fn check_reached(state: &ClusterState, nodes: &Assessment) -> Result<(), String> {
-    let voters = state.voters();
+    let voters = state.present_voters();
     let needed = majority(voters.len());
     let reaches = |voter: &NodeId| nodes.running(*voter).is_some_and(|health| health.inbound == InboundStream::Open);
     let (reaching, missing): (Vec<NodeId>, Vec<NodeId>) = voters.into_iter().partition(reaches);

@@ -59,7 +59,7 @@ pub(crate) fn may_elect_early(state: &ClusterState, nodes: &Assessment) -> bool 
 
 /// The silence after which a majority of voters would suspect the primary now, in milliseconds.
 pub fn timeout_in_effect_ms(state: &ClusterState, nodes: &Assessment) -> u64 {
-    let voters = state.voters();
+    let voters = state.present_voters();
     let primary = state.primary().map(|primary| primary.node);
     let others = voters.iter().filter(|voter| Some(**voter) != primary).filter_map(|voter| nodes.running(*voter));
     let mut timeouts_ms: Vec<u64> = others.filter_map(|voter| voter.report.peers.short_timeout_ms).collect();

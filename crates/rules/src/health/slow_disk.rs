@@ -17,7 +17,7 @@ const TIMEOUT_MS: u64 = 20_000;
 /// for its own slowness is not among them until it restarts, so the role does not move back and forth.
 pub fn faster_standbys(state: &ClusterState, nodes: &Assessment, flush_ms: u64) -> impl Iterator<Item = NodeId> {
     let is_far_less = move |other_ms: u64| flush_ms >= SLOW_FLUSH_MS.max(other_ms.saturating_mul(FASTER_FACTOR));
-    state.voting_members().filter_map(move |node| {
+    state.present_and_future_voters().filter_map(move |node| {
         let other = nodes.running(node)?;
         let disk = &other.report.health;
         let is_faster = disk.flush_ms.is_some_and(is_far_less) && disk.slow_disk.is_none();

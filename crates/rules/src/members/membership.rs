@@ -110,7 +110,7 @@ pub fn next_step(state: &ClusterState, raft: &RaftMembers, nodes: &Assessment) -
         let command = Command::DropMember { generation: state.generation, node };
         return may_drop(node, state, nodes).then_some(MembershipStep::Propose(Box::new(command)));
     }
-    let voters = state.voters();
+    let voters = state.present_voters();
     let may_join =
         |node: NodeId, from: usize| majority(voters.len() + 1) <= majority(from) || is_up_to_date(node, state, nodes);
     let joins = state.joining.filter(|node| {
@@ -139,7 +139,7 @@ pub fn next_step(state: &ClusterState, raft: &RaftMembers, nodes: &Assessment) -
 
 /// Whether the leaving `node` can be dropped now. Another node must lead Raft then.
 fn may_drop(node: NodeId, state: &ClusterState, nodes: &Assessment) -> bool {
-    let voters = state.voters();
+    let voters = state.present_voters();
     let others = || voters.iter().filter(|voter| **voter != node);
     let can_vote = |voter: &&NodeId| nodes.runs(**voter) && has_sealed_current_timeline(**voter, state, nodes);
     node != nodes.me

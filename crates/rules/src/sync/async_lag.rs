@@ -78,7 +78,7 @@ impl fmt::Display for LagLimit {
 ///
 /// Tags do not matter, because the winner fetches WAL also from nodes that cannot win.
 pub fn surviving_rule(state: &ClusterState, primary: NodeId) -> SyncRule {
-    let mut others = state.voters();
+    let mut others = state.present_voters();
     let electors = majority(others.len());
     others.remove(&primary);
     let has_data = |node: &NodeId| state.members.get(node).is_some_and(|member| member.kind.has_data());

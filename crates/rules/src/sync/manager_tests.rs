@@ -160,8 +160,12 @@ impl Scene {
                 self.raft.sync = SyncList { mode, members, acks: acks.parse().expect("a number") };
             }
             ["only", who, "may", "be", "listed"] => {
-                let others = self.state.members.iter_mut().filter(|(node, _)| ![id("a"), id(who)].contains(node));
-                others.for_each(|(_, member)| member.tags.no_sync = true);
+                let may_be_listed = [id("a"), id(who)];
+                self.changes(|raft| {
+                    for (node, member) in &mut raft.members {
+                        member.tags.no_sync = !may_be_listed.contains(node);
+                    }
+                });
             }
             ["open", f] => self.open(lsn(f)),
             ["grace", "over"] => self.manager().handle_grace_over(),

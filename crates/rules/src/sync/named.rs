@@ -55,7 +55,7 @@ pub fn unsatisfiable_standby_names(state: &ClusterState) -> Option<UnsatisfiedNa
     let names = StandbyNames::parse(&state.settings.synchronous_standby_names).ok()?;
     let (mode, asked) = (state.settings.sync_mode, names.wanted_acks());
     let waits = match mode {
-        SyncMode::Preferred => state.voting_members().count() > 1,
+        SyncMode::Preferred => state.present_and_future_voters().count() > 1,
         SyncMode::Required => true,
         SyncMode::Async => false,
     };

@@ -118,7 +118,7 @@ impl World {
             rule: node.state.sync.clone(),
             wanted: None,
             acks: BTreeMap::new(),
-            confirmation: Confirmation::new(id, timeline, node.state.voters()),
+            confirmation: Confirmation::new(id, timeline, node.state.present_voters()),
             round: 0,
             reads: Vec::new(),
         });

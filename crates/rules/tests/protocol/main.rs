@@ -316,7 +316,7 @@ fn run(config: Config) -> Result<Tally, String> {
         reads: world.reads_answered,
         settings,
         leased_reads: world.leased_reads,
-        joined: world.latest().voters().len() - world.states[1].voters().len(),
+        joined: world.latest().present_voters().len() - world.states[1].present_voters().len(),
     })
 }
 

@@ -281,15 +281,15 @@ impl Node {
         if self.state.timeline() != state.timeline() {
             self.primary_heard_at_ms = now_ms;
         }
-        let was_voter = !self.state.is_bootstrapped() || self.state.voters().contains(&self.id);
+        let was_voter = !self.state.is_bootstrapped() || self.state.present_voters().contains(&self.id);
         self.raft_applied = raft_applied;
         self.state = state.clone();
         self.grants.want(state.settings.wanted_lease_ms());
-        if !was_voter && state.voters().contains(&self.id) {
+        if !was_voter && state.present_voters().contains(&self.id) {
             self.grants.became_voter(self.clock_ms(now_ms));
         }
         let Some(primary) = &mut self.primary else { return };
-        primary.confirmation.set_voters(state.voters());
+        primary.confirmation.set_voters(state.present_voters());
         if state.settings.wanted_lease_ms() == 0 {
             primary.confirmation.forget_grants();
         }

@@ -373,7 +373,7 @@ impl World {
                 .values_mut()
                 .for_each(|seen| Arc::make_mut(&mut seen.report).generation = Generation::new(u64::MAX));
         }
-        let voters = node.state.voters().into_iter().chain(node.state.joining).collect();
+        let voters = node.state.present_voters().into_iter().chain(node.state.joining).collect();
         let raft =
             RaftMembers { voters, learners: node.state.members.keys().copied().collect(), ..RaftMembers::default() };
         match next_step(&node.state, &raft, &assess(&node.state, &observations, self.now_ms))? {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use serde::Deserialize;
-use understudy_api::status::voting_members;
+use understudy_api::status::present_and_future_voters;
 use understudy_api::v1;
 use understudy_rules::state::majority;
 use understudy_server::config::check_file;
@@ -161,7 +161,7 @@ impl Restart {
         let is_non_voter = |name: &NodeName| status.members.iter().any(|it| it.non_voter && name.matches(&it.name));
         let new: Vec<&NodeName> =
             members.names.iter().filter(|name| !is_up.contains_key(*name) && !is_non_voter(name)).collect();
-        if is_up.len() + new.len() < VOTERS_MIN || voting_members(status).count() == 1 {
+        if is_up.len() + new.len() < VOTERS_MIN || present_and_future_voters(status).count() == 1 {
             return Ok(());
         }
 

@@ -14,12 +14,10 @@ use understudy_rules::access::{
     Access, Change, Credentials, Grant, HostRule, Name, Password, Secret, User, parse_host_rules,
 };
 use understudy_rules::settings::{Setting, Settings};
-use understudy_rules::state::majority;
 use understudy_types::{ClusterVersion, address};
 
 use super::NotYet;
 use super::file::{File, role_with};
-use super::members::runs;
 use super::plan::{CurrentState, Step, setting_line, to_wire};
 use crate::args::Global;
 use crate::connect::{Connection, expected};
@@ -271,10 +269,9 @@ async fn connect(global: &Global, security: Security) -> anyhow::Result<Client> 
 }
 
 fn has_majority(status: &v1::StatusResponse) -> bool {
-    let voters = || status.members.iter().filter(|member| member.voter);
     !status.system_id.is_empty()
         && status.raft.as_ref().is_some_and(|raft| !raft.leader.is_empty())
-        && voters().filter(|voter| runs(voter)).count() >= majority(voters().count())
+        && understudy_api::status::hears_majority(status)
 }
 
 fn access_of(shown: v1::ShowAccessResponse) -> anyhow::Result<Access> {

@@ -11,10 +11,12 @@ use understudy_types::{SegmentSize, SystemId, WatchExt, command_for};
 use super::DataOpener;
 use crate::agent::tags;
 use crate::directory::identity::random_u64;
-use crate::directory::{archive_key, lost_raft_state, regain, repository_access, users};
+use crate::directory::lost_raft_state;
 use crate::error::NodeError;
 use crate::mesh::bootstrap::{Bootstrapper, InitialState, check_move, identify};
 use crate::mesh::{bootstrap, foreign, join, upgrade};
+use crate::repository;
+use crate::users::{self, regain};
 
 /// How often a node that has moved looks for other members that have.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -70,10 +72,10 @@ impl DataOpener {
         if config.kind.has_data() {
             tokio::spawn(users::keep_stored(Arc::clone(node)));
             tokio::spawn(
-                node.stop_serving.clone().run_until_cancelled_owned(archive_key::keep_checked(Arc::clone(node))),
+                node.stop_serving.clone().run_until_cancelled_owned(repository::key::keep_checked(Arc::clone(node))),
             );
             tokio::spawn(
-                node.stop_serving.clone().run_until_cancelled_owned(repository_access::keep_checked(Arc::clone(node))),
+                node.stop_serving.clone().run_until_cancelled_owned(repository::access::keep_checked(Arc::clone(node))),
             );
         }
         node.voter_state.send_modify(|voter_state| voter_state.system_id = system_id);

@@ -378,7 +378,7 @@ impl understudy_raft::PeerFilter for PeerFilter {
 
     fn lacks_wal(&self) -> bool {
         let report = self.sources.get().and_then(|sources| sources.outgoing.with(|outgoing| outgoing.report.clone()));
-        report.is_none_or(|report| report.health.damaged || report.health.stays_out.is_some())
+        report.is_none_or(|report| !report.has_usable_wal())
     }
 
     fn is_trusted(&self) -> bool {

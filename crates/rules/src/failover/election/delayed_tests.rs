@@ -1,6 +1,6 @@
 //! A delayed standby, n3, in elections and in the rules that rehearse them.
 
-use understudy_types::{ClusterVersion, TimelineId};
+use understudy_types::TimelineId;
 
 use super::fixture::{Scenario, entry, id};
 use super::{NotWinner, after_failure, successor};

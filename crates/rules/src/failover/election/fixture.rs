@@ -7,7 +7,7 @@ use understudy_types::{
     Generation, Incarnation, Lsn, NodeId, Position, SegmentSize, SyncMode, SystemId, TimelineId, TimelineSwitch,
 };
 
-use super::{BlockedElection, Decision, NotWinner, Reports, decide};
+use super::{BlockedElection, Decision, NotWinner, Patience, Reports, decide};
 use crate::health::assess::{Assessment, assess};
 use crate::health::observation::{NodeObservation, NodeReport, Observations, PeerReport, Seal, WalReport};
 use crate::state::{ClusterState, Election, HistoryEntry, Member, MemberKind, Settings, SyncList, Tags};
@@ -163,7 +163,7 @@ impl Scenario {
 
     /// The early decision, as [`Self::describe`] words it.
     pub fn decide(&self) -> String {
-        self.describe(decide(&self.state, &self.reports(), self.primary_end, &self.assessment()))
+        self.describe(decide(&self.state, &self.reports(), self.primary_end, &self.assessment(), Patience::Early))
     }
 
     /// `n2 opens 2 at 500, safe 400, sync 1 of n3`, `n2 fetches from n3 up to 500`, or what is missing.
@@ -186,10 +186,11 @@ impl Scenario {
 
     /// Why the node did not win.
     pub fn rejected(&self, number: u64) -> Option<NotWinner> {
-        let ranking = match decide(&self.state, &self.reports(), self.primary_end, &self.assessment()).ok()? {
-            Decision::Promote(promotion) => promotion.ranking,
-            Decision::Fetch { ranking, .. } => ranking,
-        };
+        let ranking =
+            match decide(&self.state, &self.reports(), self.primary_end, &self.assessment(), Patience::Early).ok()? {
+                Decision::Promote(promotion) => promotion.ranking,
+                Decision::Fetch { ranking, .. } => ranking,
+            };
         ranking.rejected.into_iter().find(|(node, _)| *node == id(number)).map(|(_, why)| why)
     }
 }

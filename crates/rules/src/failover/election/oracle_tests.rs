@@ -66,7 +66,7 @@ proptest! {
             scenario = scenario.sealed(node, positions.get(&id(node)).map_or(LIMIT * 2, |at| at.get()));
             scenario = scenario.report(node, |report| report.health.damaged = !positions.contains_key(&id(node)));
         }
-        let qualified = may_promote(&scenario.state, &scenario.reports(), None, &Default::default());
+        let qualified = may_promote(&scenario.state, &scenario.reports(), &Default::default(), None, &Default::default());
         let bound = highest_possibly_acknowledged(&sync, &positions, LIMIT);
         let a_node_has = |bound: u64| positions.values().any(|at| at.get() >= bound);
         let can_acknowledge = usize::try_from(sync.acks).unwrap() <= sync.members.len();
@@ -103,7 +103,7 @@ proptest! {
             });
         }
         let reports = scenario.reports();
-        let Ok(qualified) = may_promote(&scenario.state, &reports, None, &Default::default()) else { return Ok(()) };
+        let Ok(qualified) = may_promote(&scenario.state, &reports, &Default::default(), None, &Default::default()) else { return Ok(()) };
         let Ok(ranking) = rank(&scenario.state, &reports, &qualified, &scenario.assessment()) else { return Ok(()) };
         let winner = usize::try_from(ranking.winner.get()).unwrap() - 1;
         prop_assert!(priorities[winner] > 0 && !damaged[winner]);

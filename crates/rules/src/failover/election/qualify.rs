@@ -1,6 +1,6 @@
 //! Whether a node may be promoted, where the new timeline begins (S), and what may have been acknowledged (F).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use understudy_types::{Lsn, NodeId, SyncMode};
 
@@ -22,6 +22,13 @@ pub struct QualifiedReports {
     pub safe_lsn: Lsn,
 }
 
+impl QualifiedReports {
+    /// The counted nodes that have all WAL up to `lsn`.
+    pub fn nodes_with(&self, lsn: Lsn) -> BTreeSet<NodeId> {
+        self.positions.iter().filter(|(_, position)| **position >= lsn).map(|(node, _)| *node).collect()
+    }
+}
+
 /// Why a promotion loses no acknowledged commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Basis {
@@ -36,7 +43,7 @@ pub enum Basis {
     LossAccepted,
 }
 
-/// Whether `reports` allow a promotion. All of these conditions must hold:
+/// Whether `reports` allow a promotion without the WAL of the nodes in `given_up`. All of these conditions must hold:
 ///
 /// - (a) A majority of voters has sealed.
 /// - (b) The old primary has sealed, or a majority of voters has sealed and their leases have expired, so that no node
@@ -52,15 +59,18 @@ pub enum Basis {
 pub fn may_promote(
     state: &ClusterState,
     reports: &Reports<'_>,
+    given_up: &BTreeSet<NodeId>,
     primary_end: Option<Lsn>,
     padding: &RecentPadding,
 ) -> Result<QualifiedReports, BlockedElection> {
-    let positions = counted_positions(state, reports);
+    let positions = counted_positions(state, reports, given_up);
     let ballot = Ballot { state, reports, positions: &positions, padding };
     let mut unmet = Vec::new();
     let is_sealed =
         ballot.majority_sealed().and_then(|()| ballot.leases_run_out()).map_err(|missing| unmet.push(missing)).is_ok();
-    let basis = ballot.basis(primary_end).or_else(|unmet| ballot.loss_accepted().ok_or(unmet));
+    // An operator who has accepted a loss did not mean the commits of nodes that run.
+    let loss_accepted = ballot.loss_accepted().filter(|_| given_up.is_empty());
+    let basis = ballot.basis(primary_end).or_else(|unmet| loss_accepted.ok_or(unmet));
     match basis {
         Ok((basis, switch_lsn)) if is_sealed => {
             let safe_lsn = match basis {
@@ -139,15 +149,13 @@ struct Ballot<'a> {
 impl Ballot<'_> {
     /// Condition (a). Every seal counts here, even if the data of the node is damaged.
     fn majority_sealed(&self) -> Result<(), UnmetCondition> {
-        let voters = self.state.voters();
-        let is_sealed = |node: &NodeId| self.reports.get(node).is_some_and(|report| is_sealed(self.state, report));
-        let (sealed, missing): (Vec<NodeId>, Vec<NodeId>) = voters.iter().partition(|node| is_sealed(node));
-        let (sealed, voters, needed) = (sealed.len(), voters.len(), majority(voters.len()));
-        if sealed >= needed {
+        let is_sealed = |node| self.reports.get(&node).is_some_and(|report| is_sealed(self.state, report));
+        let sealed = self.state.count_voters(is_sealed);
+        if sealed.is_majority() {
             return Ok(());
         }
-        let missing = missing.into_iter().map(|node| self.state.name_of(node)).collect();
-        Err(UnmetCondition::Voters { sealed, voters, needed, missing })
+        let missing = sealed.missing.iter().map(|node| self.state.name_of(*node)).collect();
+        Err(UnmetCondition::Voters { sealed: sealed.found, voters: sealed.all(), needed: sealed.needed(), missing })
     }
 
     /// Condition (b). The old primary drops its lease before it seals, and a restarted process of it has no lease.
@@ -156,7 +164,7 @@ impl Ballot<'_> {
         if self.state.primary().is_some_and(|primary| sealed(&primary.node).is_some()) {
             return Ok(());
         }
-        let voters = self.state.voters();
+        let voters = self.state.present_voters();
         let (free, bound): (Vec<NodeId>, Vec<NodeId>) = voters
             .iter()
             .filter(|node| sealed(node).is_some())

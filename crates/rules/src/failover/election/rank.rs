@@ -246,7 +246,7 @@ fn candidate<'a>(
         return Err(NotWinner::Diverged { applied: report.wal.apply_lsn, position });
     }
     let hearing = |voter: &NodeId| reports.contains_key(voter) && nodes.hears(*voter, node);
-    let voters = state.voters();
+    let voters = state.present_voters();
     let (heard_by, needed) = (voters.iter().filter(|voter| hearing(voter)).count(), majority(voters.len()));
     if heard_by < needed {
         return Err(NotWinner::HeardByTooFew { voters: heard_by, needed });

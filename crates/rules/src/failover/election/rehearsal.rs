@@ -6,10 +6,10 @@ use understudy_types::{Lsn, NodeId, command_for};
 
 use super::blocked::BlockedElection;
 use super::rank::{NotWinner, Ranking};
-use super::{Decision, Reports, decide, decide_without_unreachable, primary_end};
+use super::{Decision, Patience, Reports, decide, primary_end};
 use crate::health::assess::{Assessment, Handicap, Health};
 use crate::health::observation::{NodeReport, Seal};
-use crate::state::{ClusterState, Election, majority};
+use crate::state::{ClusterState, Election};
 
 /// Decides as if an election had begun and every node of `reports` that can seal had sealed. The other arguments are those of [`decide`] and
 /// of the election. Without the primary among the reports, WAL that no candidate can fetch is given up in the end.
@@ -33,8 +33,8 @@ pub fn rehearse(
     };
     let sealed: Vec<(NodeId, NodeReport)> = reports.iter().map(sealed).collect();
     let has_primary = state.primary().is_some_and(|primary| reports.contains_key(&primary.node));
-    let decide = if has_primary { decide } else { decide_without_unreachable };
-    decide(&state, &sealed.iter().map(|(node, report)| (*node, report)).collect(), primary_end, nodes)
+    let patience = if has_primary { Patience::Early } else { Patience::ForFetch };
+    decide(&state, &sealed.iter().map(|(node, report)| (*node, report)).collect(), primary_end, nodes, patience)
 }
 
 /// Why no other node can take over from the primary.
@@ -124,7 +124,7 @@ pub fn last_resort(state: &ClusterState, nodes: &Assessment) -> String {
     }
 
     let failover = command_for(state.system_id, "failover --allow-data-loss");
-    if nodes.all_running().any(|(_, health)| health.has_uncounted_wal()) {
+    if nodes.has_unusable_wal() {
         format!("if no member can return or be repaired, {recover}, or give up the last commits with {failover}")
     } else {
         format!(
@@ -135,13 +135,12 @@ pub fn last_resort(state: &ClusterState, nodes: &Assessment) -> String {
 
 /// The node that would take over if the primary failed now. `why` and the number of nodes that may fail promise only this.
 pub fn after_failure(state: &ClusterState, nodes: &Assessment) -> Result<Ranking, NoSuccessor> {
-    let (voters, primary) = (state.voters(), state.primary().map(|primary| primary.node));
-    let others = voters.iter().copied().filter(|voter| Some(*voter) != primary);
-    let (left, missing): (Vec<NodeId>, Vec<NodeId>) =
-        others.partition(|voter| nodes.of(*voter).is_some_and(Health::votes));
-    if left.len() < majority(voters.len()) {
+    let primary = state.primary().map(|primary| primary.node);
+    let left = state.count_voters(|voter| Some(voter) != primary && nodes.of(voter).is_some_and(Health::votes));
+    if !left.is_majority() {
+        let missing = left.missing.into_iter().filter(|voter| Some(*voter) != primary);
         let handicap = |node| nodes.running(node)?.gravest(|effects| effects.prevents_voting());
-        let missing = missing.into_iter().map(|node| (state.name_of(node), handicap(node))).collect();
+        let missing = missing.map(|node| (state.name_of(node), handicap(node))).collect();
         return Err(NoSuccessor::TooFewVoters { missing });
     }
     let mut reports = nodes.reports();

@@ -7,8 +7,8 @@ use understudy_types::{Lsn, SyncMode, TimelineId};
 
 use super::fixture::{Scenario, entry, id, ids, new_cluster, report};
 use super::{
-    Criterion, Decision, NotWinner, UnmetCondition, decide, decide_without_unreachable, keep_primary_end, may_promote,
-    primary_end, successor,
+    Criterion, Decision, NotWinner, Patience, UnmetCondition, decide, keep_primary_end, may_promote, primary_end,
+    successor,
 };
 use crate::health::assess::Handicap;
 use crate::health::observation::{NodeReport, Seal};
@@ -28,7 +28,8 @@ fn a_minority_of_voters_never_promotes() {
         alone.decide(),
         "no node can be promoted to timeline 2 yet: 1 of 3 voters sealed, 2 are needed: bring back 1 of n2, n3"
     );
-    let blocked = may_promote(&alone.state, &alone.reports(), None, &Default::default()).unwrap_err();
+    let blocked =
+        may_promote(&alone.state, &alone.reports(), &Default::default(), None, &Default::default()).unwrap_err();
     assert!(!blocked.safe_override, "fencing cannot be overridden");
 }
 
@@ -53,7 +54,7 @@ fn a_node_that_follows_or_opened_the_timeline_does_not_count_as_sealed() {
 #[test]
 fn a_witness_and_a_node_out_of_service_seal_but_their_data_does_not_count() {
     let scenario = three().list(&[2], 1).member(3, |n3| n3.kind = MemberKind::Witness).sealed(2, 500).sealed(3, 900);
-    assert_eq!(scenario.decide(), "n2 opens 2 at 500, safe 500, sync 1 of");
+    assert_eq!(scenario.decide(), "n2 opens 2 at 500, safe 500, sync 0 of");
     assert_eq!(scenario.rejected(3), Some(NotWinner::Witness));
     let out_of_service = three().list(&[2], 1).sealed(2, 500).sealed(3, 900);
     let out_of_service = out_of_service.report(3, |report| report.health.stays_out = Some("needs a seed".to_owned()));
@@ -80,7 +81,8 @@ fn a_lease_that_may_still_run_blocks_the_promotion() {
         "no node can be promoted to timeline 2 yet: leases that n2 granted to the old primary may still run: they expire \
          within primary_lease"
     );
-    let blocked = may_promote(&bound.state, &bound.reports(), None, &Default::default()).unwrap_err();
+    let blocked =
+        may_promote(&bound.state, &bound.reports(), &Default::default(), None, &Default::default()).unwrap_err();
     assert!(!blocked.safe_override, "a lease cannot be overridden");
     let run_out = bound.report(2, |report| report.lease_left_ms = 0);
     assert_eq!(run_out.decide(), "n2 opens 2 at 500, safe 500, sync 1 of n3");
@@ -144,7 +146,8 @@ fn fewer_acknowledgements_need_more_members_of_the_sync_list() {
                 // All others have sealed too, so that (a) is met, but their data does not count.
                 scenario = scenario.report(node, |report| report.health.damaged = node - 1 > counted);
             }
-            let result = may_promote(&scenario.state, &scenario.reports(), None, &Default::default());
+            let result =
+                may_promote(&scenario.state, &scenario.reports(), &Default::default(), None, &Default::default());
             assert_eq!(result.is_ok(), counted >= needed, "{acks} acks, {counted} counted");
         }
     }
@@ -158,7 +161,8 @@ fn one_missing_sync_standby_may_be_the_only_node_with_an_acknowledged_commit() {
         "no node can be promoted to timeline 2 yet: 1 of 2 sync standbys sealed undamaged, 2 are needed, because a missing \
          one may be the only node with an acknowledged commit: bring back 1 of n3, or the old primary n1"
     );
-    let blocked = decide(&scenario.state, &scenario.reports(), None, &scenario.assessment()).unwrap_err();
+    let blocked =
+        decide(&scenario.state, &scenario.reports(), None, &scenario.assessment(), Patience::Early).unwrap_err();
 
     assert!(blocked.safe_override, "only data is missing");
     // Either of them ends the wait.
@@ -291,7 +295,7 @@ fn f_is_the_position_of_the_old_primary_if_the_list_does_not_qualify() {
 #[test]
 fn f_equals_s_in_mode_async() {
     let scenario = three().mode(SyncMode::Async).list(&[], 0).sealed(2, 400).sealed(3, 500).leader(2);
-    assert_eq!(scenario.decide(), "n3 opens 2 at 500, safe 500, sync 1 of");
+    assert_eq!(scenario.decide(), "n3 opens 2 at 500, safe 500, sync 0 of");
 }
 
 // Mode async.
@@ -410,7 +414,9 @@ fn an_operator_can_accept_a_loss_but_no_promotion_without_a_majority() {
     assert_eq!(lost.decide(), "n2 fetches from n3 up to 500");
     let lost = lost.sealed(2, 500);
     assert!(lost.decide().starts_with("n2 opens 2 at 500, safe 500"), "{}", lost.decide());
-    let Ok(Decision::Promote(promotion)) = decide(&lost.state, &lost.reports(), None, &lost.assessment()) else {
+    let Ok(Decision::Promote(promotion)) =
+        decide(&lost.state, &lost.reports(), None, &lost.assessment(), Patience::Early)
+    else {
         panic!("blocked")
     };
     assert!(promotion.is_lossy);
@@ -494,8 +500,8 @@ fn unacknowledged_wal_that_no_node_can_fetch_is_abandoned() {
     // In mode `async` it may have been acknowledged, so it is fetched again for a while.
     let lagging = both_failed.mode(SyncMode::Async);
     let (state, reports, nodes) = (&lagging.state, lagging.reports(), lagging.assessment());
-    assert!(matches!(decide(state, &reports, None, &nodes), Ok(Decision::Fetch { .. })));
-    assert!(matches!(decide_without_unreachable(state, &reports, None, &nodes), Ok(Decision::Promote(_))));
+    assert!(matches!(decide(state, &reports, None, &nodes, Patience::Early), Ok(Decision::Fetch { .. })));
+    assert!(matches!(decide(state, &reports, None, &nodes, Patience::ForFetch), Ok(Decision::Promote(_))));
 }
 
 #[test]
@@ -508,7 +514,7 @@ fn a_primary_from_which_nobody_could_stream_is_asked_only_for_wal_that_may_be_ac
     let scenario = scenario.mode(SyncMode::Async);
     assert_eq!(scenario.decide(), "n2 fetches from n1 up to 700");
     let reports = scenario.reports.iter().map(|(node, report)| (*node, report)).collect();
-    let later = decide_without_unreachable(&scenario.state, &reports, None, &scenario.assessment());
+    let later = decide(&scenario.state, &reports, None, &scenario.assessment(), Patience::ForFetch);
     assert!(matches!(later, Ok(Decision::Fetch { .. })), "{later:?}");
 }
 
@@ -533,7 +539,8 @@ fn the_heartbeats_of_a_candidate_must_reach_a_majority_of_voters() {
 fn missing_candidates_do_not_allow_a_safe_override() {
     let scenario = three().member(2, |n2| n2.tags.failover_priority = 0).member(3, |n3| n3.tags.failover_priority = 0);
     let scenario = scenario.sealed(2, 500).sealed(3, 400);
-    let blocked = decide(&scenario.state, &scenario.reports(), None, &scenario.assessment()).unwrap_err();
+    let blocked =
+        decide(&scenario.state, &scenario.reports(), None, &scenario.assessment(), Patience::Early).unwrap_err();
     assert!(matches!(&blocked.unmet[..], [UnmetCondition::Candidate { rejected }] if rejected.len() == 3));
     assert!(!blocked.safe_override);
 }
@@ -543,7 +550,7 @@ fn the_promotion_names_the_incarnation_of_the_report() {
     let scenario = three().sealed(2, 500).sealed(3, 500);
     let scenario = scenario.report(2, |report| report.incarnation = understudy_types::Incarnation::new(77));
     let super::Decision::Promote(promotion) =
-        decide(&scenario.state, &scenario.reports(), None, &scenario.assessment()).unwrap()
+        decide(&scenario.state, &scenario.reports(), None, &scenario.assessment(), Patience::Early).unwrap()
     else {
         panic!("nothing to fetch");
     };
@@ -622,7 +629,7 @@ fn wal_that_no_candidate_can_fetch_does_not_block_an_election_for_ever() {
     let scenario = scenario.report(2, |n2| n2.peers.hears = ids(&[4, 5]));
     let scenario = scenario.report(4, |n4| n4.peers.hears = ids(&[2, 5]));
     let decide_late = |scenario: &Scenario| {
-        decide_without_unreachable(&scenario.state, &scenario.reports(), scenario.primary_end, &scenario.assessment())
+        decide(&scenario.state, &scenario.reports(), scenario.primary_end, &scenario.assessment(), Patience::ForFetch)
     };
     assert!(scenario.decide().contains("no member can take over"), "{}", scenario.decide());
     let Ok(Decision::Promote(promotion)) = decide_late(&scenario) else { panic!("no promotion") };
@@ -662,6 +669,7 @@ fn a_primary_whose_data_does_not_open_still_limits_the_loss_in_mode_async() {
     });
 
     let nodes = after.assessment();
-    let blocked = decide(&after.state, &after.reports(), primary_end(&after.state, &nodes), &nodes).unwrap_err();
+    let blocked =
+        decide(&after.state, &after.reports(), primary_end(&after.state, &nodes), &nodes, Patience::Early).unwrap_err();
     assert!(matches!(blocked.unmet[..], [UnmetCondition::TooFarBehind { .. }]), "{blocked}");
 }

@@ -14,7 +14,7 @@ use std::path::Path;
 use understudy_types::TimelineId;
 
 use super::fixture::{Scenario, id, ids};
-use super::{decide, decide_late};
+use super::{Patience, decide};
 use crate::state::MemberKind;
 
 fn number(word: &str) -> u64 {
@@ -70,11 +70,11 @@ fn replay(text: &str) -> String {
     let mut cluster = Scenario::new(1);
     let mut replayed = String::new();
     for line in text.lines() {
-        let (state, reports, nodes) = (&cluster.state, cluster.reports(), cluster.assessment());
+        let decide = |patience| decide(&cluster.state, &cluster.reports(), None, &cluster.assessment(), patience);
         match line.split_once(':') {
             _ if line.starts_with('#') => replayed += line,
-            Some(("early", _)) => replayed += &format!("early: {}", cluster.describe(decide(state, &reports, None, &nodes))),
-            Some(("late", _)) => replayed += &format!("late:  {}", cluster.describe(decide_late(state, &reports, None, &nodes))),
+            Some(("early", _)) => replayed += &format!("early: {}", cluster.describe(decide(Patience::Early))),
+            Some(("late", _)) => replayed += &format!("late:  {}", cluster.describe(decide(Patience::Late))),
             Some(_) | None => {
                 cluster = change_cluster(cluster, &Vec::from_iter(line.split_whitespace()));
                 replayed += line;

@@ -20,7 +20,7 @@ const LEADER_TIMEOUTS_MAX: u64 = 3;
 pub fn is_fit_to_lead(state: &ClusterState, nodes: &Assessment) -> bool {
     let timeouts = if nodes.raft_leader == Some(nodes.me) { LEADER_TIMEOUTS_MAX } else { 1 };
     let limit_ms = state.settings.primary_timeout_ms.saturating_mul(timeouts);
-    let heard = state.voters().into_iter().filter_map(|voter| nodes.of(voter));
+    let heard = state.present_voters().into_iter().filter_map(|voter| nodes.of(voter));
     is_majority(state, heard.filter(|voter| voter.age_ms <= limit_ms).count())
 }
 
@@ -41,7 +41,7 @@ pub(super) fn better_leader(state: &ClusterState, nodes: &Assessment, leading_ms
     if leading_ms < timeout_ms {
         return None;
     }
-    let voters = state.voters();
+    let voters = state.present_voters();
     let hears_primary = |node: NodeId, within_ms: u64| {
         nodes.running(node).is_some_and(|health| {
             let unheard_ms = health.report.peers.primary_heard_ms_ago.saturating_add(health.age_ms);
@@ -85,7 +85,7 @@ fn successors(state: &ClusterState, nodes: &Assessment) -> Vec<NodeId> {
         let follows_raft = health.gravest(|effects| effects.no_raft).is_none();
         health.is_responsive && follows_raft && health.report.health.flush_stuck_ms < stuck_ms_max
     };
-    let others = state.voters().into_iter().filter(|node| *node != nodes.me);
+    let others = state.present_voters().into_iter().filter(|node| *node != nodes.me);
     let mut able: Vec<NodeId> = others.filter(|node| nodes.of(*node).is_some_and(can_lead)).collect();
     let primary = state.primary().map(|primary| primary.node);
     able.sort_by_key(|node| {

@@ -114,8 +114,7 @@ impl fmt::Display for Suspicion {
 /// The reason to begin an election now; `None` if the primary is healthy or too few reports are available.
 pub fn suspect(state: &ClusterState, nodes: &Assessment) -> Option<Suspicion> {
     let Some(primary) = state.primary() else {
-        let running = state.voters().into_iter().filter(|voter| nodes.runs(*voter)).count();
-        return is_majority(state, running).then_some(Suspicion::NewCluster);
+        return state.has_majority(|voter| nodes.runs(voter)).then_some(Suspicion::NewCluster);
     };
     by_own_report(state, nodes, primary)
         .or_else(|| replacement(state, nodes, primary.node))
@@ -153,7 +152,7 @@ fn by_own_report(state: &ClusterState, nodes: &Assessment, primary: &HistoryEntr
 
 /// Checks what the voters report about the primary, including the leader's own report.
 fn by_voters(state: &ClusterState, nodes: &Assessment, primary: &HistoryEntry) -> Option<Suspicion> {
-    let (voters, timeout_ms) = (state.voters(), state.settings.primary_timeout_ms);
+    let (voters, timeout_ms) = (state.present_voters(), state.settings.primary_timeout_ms);
     let (name, of) = (|| state.name_of(primary.node), voters.len());
     if !nodes.runs(primary.node) && nodes.is_lost(state, primary.node) {
         return Some(Suspicion::Refused { primary: name(), voters: nodes.lost_by(state, primary.node), of });
@@ -170,7 +169,7 @@ fn by_voters(state: &ClusterState, nodes: &Assessment, primary: &HistoryEntry) -
 
 /// Checks which voters find the primary overdue ([`crate::health::silence`]). They report that at once, so no time is added here.
 fn by_short_timeouts(state: &ClusterState, nodes: &Assessment, primary: &HistoryEntry) -> Option<Suspicion> {
-    let voters = state.voters();
+    let voters = state.present_voters();
     let current = voters.iter().filter_map(|voter| nodes.of(*voter));
     let current = current.filter(|voter| voter.is_responsive && voter.report.generation >= state.generation);
     let exceeded_ms: Vec<u64> = current.filter_map(|voter| voter.report.peers.exceeded_timeout_ms()).collect();

@@ -105,7 +105,7 @@ fn a_member_is_replaced_step_by_step() {
 
     let command = replace(&state, 3, 9);
     apply_ok(&mut state, &command);
-    assert_eq!((state.voters(), state.joining), (ids(&[1, 2]), Some(id(9))));
+    assert_eq!((state.present_voters(), state.joining), (ids(&[1, 2]), Some(id(9))));
     assert_eq!(state.members[&id(9)].name, "n3".parse().unwrap());
     assert_eq!(state.members[&id(9)].tags.failover_priority, 50);
     assert_eq!(state.name_of(id(3)), "n3");
@@ -131,13 +131,13 @@ fn a_member_is_replaced_step_by_step() {
     let planned = step(&state, &raft(&[1, 2, 9], &[], &[]), &sealed);
     assert_eq!(planned, Some(MembershipStep::Propose(Box::new(add.clone()))));
     apply_ok(&mut state, &add);
-    assert_eq!((state.voters(), state.joining), (ids(&[1, 2, 9]), Some(id(9))));
+    assert_eq!((state.present_voters(), state.joining), (ids(&[1, 2, 9]), Some(id(9))));
     assert_eq!(step(&state, &raft(&[1, 2, 9], &[], &[]), &observations(before)), None);
     let finish = Command::FinishJoin { generation: state.generation, node: id(9) };
     let planned = step(&state, &raft(&[1, 2, 9], &[], &[]), &observations(state.generation));
     assert_eq!(planned, Some(MembershipStep::Propose(Box::new(finish.clone()))));
     apply_ok(&mut state, &finish);
-    assert_eq!((state.voters(), state.joining), (ids(&[1, 2, 9]), None));
+    assert_eq!((state.present_voters(), state.joining), (ids(&[1, 2, 9]), None));
     assert_eq!(step(&state, &raft(&[1, 2, 9], &[], &[]), &observations(state.generation)), None);
 }
 
@@ -146,7 +146,7 @@ fn a_member_is_removed_step_by_step() {
     let mut state = settled(3);
     let command = remove(&state, 2);
     apply_ok(&mut state, &command);
-    assert_eq!((state.voters(), state.leaving), (ids(&[1, 2, 3]), Some(id(2))));
+    assert_eq!((state.present_voters(), state.leaving), (ids(&[1, 2, 3]), Some(id(2))));
     let raft_now = raft(&[1, 2, 3], &[], &[]);
     let drop = |state: &ClusterState| Command::DropMember { generation: state.generation, node: id(2) };
     let proposed = |command: Command| Some(MembershipStep::Propose(Box::new(command)));
@@ -164,7 +164,7 @@ fn a_member_is_removed_step_by_step() {
 
     let (before, command) = (state.generation, drop(&state));
     apply_ok(&mut state, &command);
-    assert_eq!((state.voters(), state.name_of(id(2))), (ids(&[1, 3]), "n2".to_owned()));
+    assert_eq!((state.present_voters(), state.name_of(id(2))), (ids(&[1, 3]), "n2".to_owned()));
     assert_eq!(step(&state, &raft_now, &running(&state)), Some(MembershipStep::SetVoters(ids(&[1, 3]))));
     assert_eq!(step(&state, &raft(&[1, 3], &[], &[]), &observations(before)), None, "the primary uses the old voters");
     assert_eq!(rejected(&state, &add(&state, 4)), "n2 is being removed; wait until this has ended");
@@ -205,7 +205,7 @@ fn a_repair_cancels_a_removal() {
     assert!(rejected(&older, &replace(&older, 3, 9)).starts_with("n2 is being removed"));
     let command = replace(&state, 3, 9);
     apply_ok(&mut state, &command);
-    assert_eq!((state.leaving, state.voters()), (None, ids(&[1, 2])));
+    assert_eq!((state.leaving, state.present_voters()), (None, ids(&[1, 2])));
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn a_cluster_grows_from_one_node_to_three() {
     let mut state = ClusterState { sync: SyncList::default(), ..settled(1) };
     let command = add(&state, 2);
     apply_ok(&mut state, &command);
-    assert_eq!((state.voters(), state.joining, state.members.len()), (ids(&[1]), Some(id(2)), 2));
+    assert_eq!((state.present_voters(), state.joining, state.members.len()), (ids(&[1]), Some(id(2)), 2));
     let learner = MembershipStep::AddLearner { node: id(2), address: "10.0.0.2:7000".to_owned() };
     assert_eq!(step(&state, &raft(&[1], &[], &[]), &observations(state.generation)), Some(learner));
 
@@ -305,7 +305,7 @@ fn a_joining_node_that_is_lost_before_it_votes_can_be_replaced() {
     let voters_generation = state.voters_generation;
     let command = replace(&state, 9, 10);
     apply_ok(&mut state, &command);
-    assert_eq!((state.voters(), state.joining), (ids(&[1, 2]), Some(id(10))));
+    assert_eq!((state.present_voters(), state.joining), (ids(&[1, 2]), Some(id(10))));
     assert_eq!(state.voters_generation, voters_generation, "the voters are the same");
     assert_eq!(state.name_of(id(9)), "n3");
     // The lost node leaves Raft, whether it was a learner or already a voter.
@@ -393,7 +393,7 @@ fn a_deposed_primary_and_a_joiner_cannot_confirm_the_deposed_primary() {
         let planned = step(&state, &raft(&[1, 2, 9], &[], &[]), &heard);
         let Some(MembershipStep::Propose(add)) = planned else { return false };
         apply_ok(&mut state, &add);
-        let mut deposed = Confirmation::new(id(1), TimelineId::FIRST, state.voters());
+        let mut deposed = Confirmation::new(id(1), TimelineId::FIRST, state.present_voters());
         deposed.start_round(1, 0);
         deposed.on_reply(id(9), 1, confirms(TimelineId::new(sealed), TimelineId::FIRST));
         assert_eq!(deposed.confirmed_round(), None, "the joiner, which has sealed {sealed}, confirms timeline 1");
@@ -424,7 +424,7 @@ struct Changing {
 impl Changing {
     fn new(nodes: u64) -> Self {
         let state = ClusterState { sync: SyncList::default(), ..settled(nodes) };
-        let (learned, primary_at) = (state.voters(), state.generation);
+        let (learned, primary_at) = (state.present_voters(), state.generation);
         Self { state, learned, unlearned: VecDeque::new(), primary_at, next_id: 100 }
     }
 
@@ -437,7 +437,7 @@ impl Changing {
     /// Applies the command unless it is rejected, as it is while another change is in progress.
     fn propose(&mut self, command: &Command) {
         if let Outcome::Applied { generation } = apply(&mut self.state, command) {
-            self.unlearned.push_back((generation, self.state.voters()));
+            self.unlearned.push_back((generation, self.state.present_voters()));
         }
     }
 
@@ -461,7 +461,7 @@ impl Changing {
 
     /// The Raft leader makes the next step. Raft itself and all other nodes are always ready.
     fn step(&mut self) {
-        let voters: BTreeSet<NodeId> = self.state.voters().into_iter().chain(self.state.joining).collect();
+        let voters: BTreeSet<NodeId> = self.state.present_voters().into_iter().chain(self.state.joining).collect();
         let learners = self.state.members.keys().filter(|node| !BTreeSet::contains(&voters, node)).copied().collect();
         let raft = RaftMembers { voters, learners, ..RaftMembers::default() };
         let others = self.state.members.keys().filter(|node| **node != id(1));
@@ -493,7 +493,7 @@ proptest! {
                 _ => cluster.step(),
             }
             for confirming in majorities(&cluster.learned) {
-                for sealing in majorities(&cluster.state.voters()) {
+                for sealing in majorities(&cluster.state.present_voters()) {
                     prop_assert!(!confirming.is_disjoint(&sealing), "{confirming:?} confirm, {sealing:?} seal");
                 }
             }
@@ -506,6 +506,6 @@ proptest! {
             cluster.step();
         }
         prop_assert_eq!((cluster.state.joining, cluster.state.leaving), (None, None));
-        prop_assert_eq!(cluster.state.voters().len(), cluster.state.members.len());
+        prop_assert_eq!(cluster.state.present_voters().len(), cluster.state.members.len());
     }
 }

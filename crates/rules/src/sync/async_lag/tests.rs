@@ -155,7 +155,7 @@ proptest! {
             }
         }
         let replicated = safe_lsn(&surviving_rule(&scenario.state, id(1)), Lsn::MAX, &flushes);
-        if let Ok(qualified) = may_promote(&scenario.state, &scenario.reports(), None, &Default::default()) {
+        if let Ok(qualified) = may_promote(&scenario.state, &scenario.reports(), &Default::default(), None, &Default::default()) {
             prop_assert!(qualified.switch_lsn >= replicated, "{qualified:?} lacks {replicated}");
         }
     }

@@ -28,7 +28,7 @@ impl Request {
     }
 }
 
-/// Asks the [task](super::RecoveryTask) to promote the data. Clones ask the same task.
+/// Asks the [task](super::RestoredNode) to promote the data. Clones ask the same task.
 #[derive(Debug, Clone)]
 pub struct Promoter(mpsc::Sender<Request>);
 

@@ -64,7 +64,7 @@ fn own_location(view: &NodeView) -> Option<ArchiveLocation> {
     view.archive_location(&view.cluster.members.get(&view.me)?.name)
 }
 
-/// A command cannot be tried, and [`super::archive_key`] checks the key.
+/// A command cannot be tried, and [`super::key`] checks the key.
 async fn check(location: Option<ArchiveLocation>, poll: &mut Poll) -> Result<(), RepositoryError> {
     let Some(repository) = location.and_then(|location| location.repository()).transpose()? else { return Ok(()) };
     if !poll.is_due(&repository, &[WatchedObject::History(TimelineId::FIRST)], HOURLY).await {

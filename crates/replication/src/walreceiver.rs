@@ -1,9 +1,9 @@
-//! The IO of a walreceiver. The [`WalReceiver`] decides what to do. A [`Link`] carries out those actions on the
+//! The IO of a walreceiver. The [`WalReceiver`] decides what to do. A [`WalReceiverIo`] carries out those actions on the
 //! connection and on the standby's WAL, and reports the results to the walreceiver.
 //!
-//! A link runs on the receiving node, in the task of [`mod@crate::follow`] or [`mod@crate::fetch`]. That task also
-//! waits for other events, so it may drop a [step](Link::step) at any point. Nothing is lost then, because all
-//! unfinished futures are stored in the link.
+//! It runs on the receiving node, in the task of [`mod@crate::follow`] or [`mod@crate::fetch`]. That task also
+//! waits for other events, so it may drop a [step](WalReceiverIo::step) at any point. Nothing is lost then, because all
+//! unfinished futures are stored in its fields.
 //!
 //! Sending an acknowledgement has priority over receiving a message, because commits on the primary wait for it.
 
@@ -96,7 +96,7 @@ pub struct StreamConfig {
 }
 
 /// A walreceiver with its log and its connection.
-pub(crate) struct Link<L> {
+pub(crate) struct WalReceiverIo<L> {
     pub(crate) receiver: WalReceiver,
     /// The bytes received from the upstream, including those of unfinished messages: see [`Dialer::counting`].
     pub(crate) received_bytes: watch::Receiver<u64>,
@@ -124,7 +124,7 @@ pub(crate) struct Link<L> {
     switching: Option<JoinHandle<Result<(), LogError>>>,
 }
 
-impl<L: LogSink> Link<L> {
+impl<L: LogSink> WalReceiverIo<L> {
     pub(crate) fn new(log: Arc<L>, config: StreamConfig, history: TimelineHistory) -> Self {
         let StreamConfig { dialer, address, receiver } = config;
         let (dialer, received_bytes) = dialer.counting();
@@ -135,7 +135,7 @@ impl<L: LogSink> Link<L> {
         let flushed = log.flushed();
         let visible = log.visible();
 
-        // The walreceiver starts at time zero, because the link's clock starts now.
+        // The walreceiver starts at time zero, because this clock starts now.
         let receiver = WalReceiver::new(receiver, log.positions(), history, 0);
         Self {
             receiver,

@@ -27,10 +27,10 @@ use understudy_types::{WatchExt, run_blocking};
 use understudy_wal::files::RealFiles;
 use understudy_wal::{placement, small_file};
 
-use super::identity::random_u64;
-use super::moves::Note;
-use super::users::new_token_key;
+use super::new_token_key;
 use crate::audit;
+use crate::directory::identity::random_u64;
+use crate::directory::moves::Note;
 use crate::node::NodeHandles;
 
 const AUTHOR: &str = "the owner of a data directory";
@@ -39,7 +39,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Request {
+pub(crate) struct Request {
     id: u64,
     name: Name,
     password: Secret,
@@ -167,7 +167,7 @@ fn record(dir: &Path, id: u64, stage: Stage) -> io::Result<()> {
 
 /// The side of the server.
 #[derive(Debug, Clone)]
-pub(super) struct Inbox {
+pub(crate) struct Inbox {
     dir: PathBuf,
     /// The last problem in the log.
     reported: Option<String>,

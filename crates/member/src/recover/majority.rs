@@ -51,7 +51,7 @@ impl<'a> Listeners<'a> {
         };
         let members = voters(Listener::Member);
         let unidentified = voters(Listener::Unidentified);
-        let needed = majority(self.state.voters().len());
+        let needed = majority(self.state.present_voters().len());
         let cluster = self.state.system_id;
 
         if members.len() >= needed {

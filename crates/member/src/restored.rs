@@ -38,10 +38,10 @@ use crate::agent::close;
 use crate::directory::disk::format_mib;
 use crate::directory::identity::DataDirError;
 use crate::directory::opening::Data;
-use crate::directory::regain::Inbox;
 use crate::error::NodeError;
 use crate::mesh::HEARTBEAT_INTERVAL;
 use crate::node::{ExitReason, NodeHandles};
+use crate::users::regain::Inbox;
 
 /// How often to look for new WAL in the archive.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -90,7 +90,7 @@ impl Request {
 }
 
 /// The task; see the module.
-pub(crate) struct RecoveryTask {
+pub(crate) struct RestoredNode {
     node: Arc<NodeHandles>,
     callers: Callers,
     /// `None` for a standby without data.
@@ -101,7 +101,7 @@ fn failed(error: RestoreError) -> NodeError {
     DataDirError::from(Box::new(error)).into()
 }
 
-impl RecoveryTask {
+impl RestoredNode {
     /// `recovery` is the data in the directory. Without it, the configuration must name an archive.
     pub fn new(node: Arc<NodeHandles>, callers: Callers, recovery: Option<Recovery>) -> Self {
         Self { node, callers, recovery }

@@ -20,9 +20,9 @@ use understudy_rules::state::{ClusterState, Member, MemberKind};
 use understudy_types::{ClusterVersion, SystemId, WatchExt, millis, unix_ms};
 
 use super::CHECK_INTERVAL;
-use crate::directory::users::new_token_key;
 use crate::node::NodeHandles;
 use crate::tasks::Task;
+use crate::users::new_token_key;
 use crate::view::{NodeSeen, RecoveryState};
 
 impl NodeHandles {

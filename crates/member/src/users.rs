@@ -1,5 +1,7 @@
 //! Keeps the users of the cluster in the repository, and in force while the agent publishes no view.
 
+pub mod regain;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,10 +14,10 @@ use understudy_rules::access::{Access, Secret};
 use understudy_rules::state::ClusterState;
 use understudy_types::{Backoff, WatchExt, WatchReceiverExt};
 
-use super::identity::{DataDirError, random_u64};
-use super::recovery::StandbyOf;
-use super::start::DataDir;
+use crate::directory::identity::{DataDirError, random_u64};
+use crate::directory::start::DataDir;
 use crate::node::{NodeConfig, NodeHandles};
+use crate::restored::StandbyOf;
 use crate::tasks::Task;
 use crate::view::NodeView;
 

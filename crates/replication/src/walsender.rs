@@ -90,7 +90,7 @@ impl<H: UpstreamHooks> Drop for Registration<H> {
 }
 
 /// The state of one stream.
-pub(crate) struct Session<H: UpstreamHooks> {
+pub(crate) struct WalSenderTask<H: UpstreamHooks> {
     pub(crate) sender: WalSender,
     pub(crate) standby: NodeId,
     /// Reads the WAL from where the last message ended. `None` only while a read runs on the blocking pool.
@@ -142,7 +142,7 @@ enum ConnectionState {
     Closed,
 }
 
-impl<H: UpstreamHooks> Session<H> {
+impl<H: UpstreamHooks> WalSenderTask<H> {
     /// Runs the stream to its end. After an error, the last message tells the standby the reason.
     pub(crate) async fn run(mut self, mut inbound: Streaming<internal::FromStandby>, outbound: Outbound) {
         let standby = self.hooks.name_of(self.standby);
