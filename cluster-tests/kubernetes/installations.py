@@ -37,7 +37,7 @@ def restore_without_access(common: Values) -> None:
     original = with_backup("closed", common)
     original.uninstall()
 
-    copy = Release("opened", common | {"replicas": 1, "restore": original.values["backup"]})
+    copy = Release("opened", common | {"replicas": 1, "restore": original.values["backup"] | {"intent": "copy"}})
     error = copy.refused("install", auth={"enabled": False})
     assert "user" in error, error
     copy.uninstall()

@@ -78,6 +78,8 @@ pub enum Scene {
     CutOffWithNonVoter,
     /// In mode `required`, only a non-voter receives the WAL.
     OnlyNonVoterStreams,
+    /// An operator takes the vote from the only standby that has a commit, and then that standby and the primary die.
+    VoteOfOnlyCopy,
 }
 
 /// A cluster under load, and the initial roles.
@@ -154,7 +156,7 @@ fn choose_node_ids(cluster: &Cluster, ids: [u64; 3]) -> Result<()> {
 }
 
 impl Scene {
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 25] = [
         Self::PrimaryCutOff,
         Self::UnreachableLeader { nodes: 3 },
         Self::UnreachableLeader { nodes: 5 },
@@ -179,6 +181,7 @@ impl Scene {
         Self::StopBesideHungStandby,
         Self::CutOffWithNonVoter,
         Self::OnlyNonVoterStreams,
+        Self::VoteOfOnlyCopy,
     ];
 
     /// The cluster in which it plays.
@@ -194,7 +197,7 @@ impl Scene {
                 options.node("n1", &["--failover-priority", "2"]).node("n3", &["--no-sync"])
             }
             Self::ForgetfulWitness => Options::default().node("n3", &["--witness"]),
-            Self::UnrecordedSyncList => of_size(5),
+            Self::UnrecordedSyncList | Self::VoteOfOnlyCopy => of_size(5),
             Self::OnlyCompleteCopy => {
                 let mut options = Options { listed: Some(0), ..Options::default() };
                 options.arguments.push("--no-sync".to_owned());
@@ -247,6 +250,7 @@ impl Scene {
             Self::StopBesideHungStandby => case.stop_beside_hung_standby().await,
             Self::CutOffWithNonVoter => case.cut_off_with_non_voter().await,
             Self::OnlyNonVoterStreams => case.only_non_voter_streams().await,
+            Self::VoteOfOnlyCopy => case.vote_of_only_copy().await,
             Self::ThinLinks => case.thin_links().await,
             Self::BlackHole { has_flapping_node, .. } => case.black_hole(has_flapping_node).await,
             Self::NoRaftMessages => case.no_raft_messages().await,

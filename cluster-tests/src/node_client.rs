@@ -16,6 +16,7 @@ use understudy_api::v1;
 use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_api::v1::kv_client::KvClient;
 use understudy_api::v1::leases_client::LeasesClient;
+use understudy_api::v1::members_client::MembersClient;
 use understudy_api::v1::sites_client::SitesClient;
 use understudy_api::v1::slots_client::SlotsClient;
 use understudy_api::v1::two_phase_client::TwoPhaseClient;
@@ -41,6 +42,7 @@ pub struct NodeClient {
     slots: SlotsClient<Channel>,
     verification: VerificationClient<Channel>,
     sites: SitesClient<Channel>,
+    members: MembersClient<Channel>,
     cluster: ClusterClient<Channel>,
     timeout: Duration,
     allows_forwarding: bool,
@@ -58,6 +60,7 @@ impl NodeClient {
         let slots = SlotsClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let verification = VerificationClient::new(channel.clone());
         let sites = SitesClient::new(channel.clone());
+        let members = MembersClient::new(channel.clone());
         let cluster = ClusterClient::new(channel);
         Ok(NodeClient {
             kv,
@@ -67,6 +70,7 @@ impl NodeClient {
             slots,
             verification,
             sites,
+            members,
             cluster,
             timeout,
             allows_forwarding: false,
@@ -176,6 +180,12 @@ impl NodeClient {
         let mut cluster = self.cluster.clone();
         let request = v1::SetMemberAddressRequest { name: name.to_owned(), peer_address: address.to_owned() };
         self.bounded(request, async |request| cluster.set_member_address(request).await).await
+    }
+
+    pub async fn set_vote(&self, name: &str, votes: bool) -> Result<v1::SetVoteResponse, Status> {
+        let mut members = self.members.clone();
+        let request = v1::SetVoteRequest { name: name.to_owned(), votes };
+        self.bounded(request, async |request| members.set_vote(request).await).await
     }
 
     /// Removes a member for good.

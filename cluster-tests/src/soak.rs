@@ -257,6 +257,9 @@ impl Plan {
             self.non_voters.push(name.to_owned());
         }
 
+        if self.options.names.len() - self.options.joining.len() == 1 {
+            self.kinds.extend(Kind::usual().into_iter().filter(|kind| !kind.stops_nodes()));
+        }
         self.text += &format!(", with the non-voters {}", self.non_voters.join(" and "));
         if self.non_voters.len() > 1 && random.pick(&[true, false]) {
             self.options = self.options.node("r2", &["--upstream", "r1"]);

@@ -77,6 +77,7 @@ impl View {
         let direct = standbys.iter().filter(|name| member(primary, name).is_none_or(is_direct));
         let settled = primary.writable
             && primary.election.is_none()
+            && primary.voters_change.is_empty()
             && off_the_primary
             && names.iter().all(agree)
             && !primary.members.iter().any(|member| member.joining)

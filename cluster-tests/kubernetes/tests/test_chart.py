@@ -20,7 +20,8 @@ STOPPED = "recovery.survivor=db-1,recovery.stopped=true"
 EVERYTHING = (
     f"{MONITORING},replicas=2,witness.enabled=true,networkPolicy.enabled=true,auth.users.shop.roles={{readwrite}},"
     "tls.source=cert-manager,tls.publicIssuerRef.name=company,tls.userCaSecret=users,tls.extraHosts={db.example},"
-    "backup.url=s3://bucket/new,restore.url=s3://bucket/old,s3.secret=s3,spread.hosts=required,spread.zones=required,"
+    "backup.url=s3://bucket/new,restore.url=s3://bucket/old,restore.intent=replace,"
+    "s3.secret=s3,spread.hosts=required,spread.zones=required,"
     "podLabels.a=b,podAnnotations.a=b,nodeSelector.a=b,image.pullSecrets={pull},extraEnv[0].name=A,monitoring.labels.a=b"
 )
 
@@ -93,6 +94,7 @@ def test_the_chart_has_the_version_of_the_workspace():
         ("encryption.secret=key,serverSettings.archive_key_file=/key", "remove it from serverSettings"),
         ("s3.endpoint=minio:9000", "/s3/endpoint"),
         ("restore.toName=before", "needs restore.url"),
+        ("restore.url=s3://bucket/old", "set restore.intent"),
         ("monitoring.alerts=true", "monitoring.serviceMonitor=true"),
         ("serverSettings.data_dir=/data", "remove it from serverSettings"),
         ("clusterSettings.archive_url=s3://b", "use backup.url"),
@@ -106,7 +108,8 @@ def test_a_wrong_value_is_refused(assignments, message):
 
 def test_only_server_settings_restart_the_pods():
     plain = server()
-    assert server("replicas=5,backup.url=s3://b,restore.url=s3://b,clusterSettings.sync_mode=required") == plain
+    restored = "restore.url=s3://b,restore.intent=replace"
+    assert server(f"replicas=5,backup.url=s3://b,{restored},clusterSettings.sync_mode=required") == plain
     assert server("replicas=2,witness.enabled=true,auth.users.shop.roles={readwrite}", MONITORING) == plain
     assert server("encryption=null,clusterSettings=null,serverSettings=null,auth.users=null") == plain
     assert server("serverSettings.log_format=json") != plain
@@ -121,7 +124,12 @@ def test_the_server_accepts_the_settings_and_the_certificates(tmp_path):
     values = {
         "serverSettings": {"disk_reserve": 2_000_000_000, "auto_replace": False},
         "clusterSettings": {"max_wal_size": 2_000_000_000, "synchronous_standby_names": 'ANY 1 ("db-1", *)'},
-        "restore": {"url": "s3://bucket/old", "toTime": "2026-12-17T07:15:00Z", "systemId": "0123456789abcdef"},
+        "restore": {
+            "url": "s3://bucket/old",
+            "intent": "replace",
+            "toTime": "2026-12-17T07:15:00Z",
+            "systemId": "0123456789abcdef",
+        },
     }
     objects = render(values=values)
     volume = pods(objects)["StatefulSet/db"]["spec"]["volumes"][-1]

@@ -40,9 +40,11 @@ impl Scene {
                 Some(rack.with_link("n2", "n3", FAR).with_flush("n2", SLOW_FLUSH))
             }
             Self::ThinLinks => Some(rack.with_link("n1", "n2", THIN).with_link("n1", "n3", THIN)),
-            Self::RetryAfterRestart | Self::BlackHole { .. } | Self::CutOffWithNonVoter | Self::OnlyNonVoterStreams => {
-                Some(rack)
-            }
+            Self::RetryAfterRestart
+            | Self::BlackHole { .. }
+            | Self::CutOffWithNonVoter
+            | Self::OnlyNonVoterStreams
+            | Self::VoteOfOnlyCopy => Some(rack),
             Self::PrimaryCutOff
             | Self::UnreachableLeader { .. }
             | Self::OnlyCompleteCopy

@@ -1,8 +1,8 @@
-//! The scenes in which a non-voter is all that a primary has left (INV-NON-VOTER).
+//! The scenes in which a non-voter, or a member that is to become one, is all that a primary has left (INV-NON-VOTER).
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use understudy_api::v1::Consistency;
 
 use super::{BACK_WITHIN, Case, others};
@@ -44,6 +44,34 @@ impl Case {
         ensure!(commit.is_err(), "INV-DURABLE: a commit was acknowledged that only a non-voter has");
 
         self.heal(&no_streams)?;
+        self.scenario.verdict().await.map(drop)
+    }
+
+    pub(super) async fn vote_of_only_copy(mut self) -> Result<()> {
+        let cluster = &self.scenario.cluster;
+        let names = cluster.names();
+        let primary = self.primary.clone();
+        let standbys = others(&names, &primary);
+        let holder = standbys.iter().find(|name| **name != self.leader).context("a standby")?.to_string();
+        let no_streams = Fault::unanswered(&primary, &others(&names, &holder), Some(Traffic::Replication));
+
+        self.apply(&no_streams)?;
+        let at_primary = cluster.client(&primary, CALL_TIMEOUT);
+        at_primary.commit(put_request(random_request_id(), b"order", b"paid")).await?;
+        cluster.client(&self.leader, CALL_TIMEOUT / 2).set_vote(&holder, false).await.ok();
+        for name in [&primary, &holder] {
+            self.scenario.cluster.kill9(name)?;
+        }
+        self.heal(&no_streams)?;
+
+        // The others must wait for one of the two, so this is expected to time out.
+        self.scenario.workload.wait_timeline_after(self.timeline(), BACK_WITHIN).await.ok();
+        for name in [&primary, &holder] {
+            self.scenario.cluster.start_node(name)?;
+        }
+        let next = self.scenario.cluster.wait_settled().await?;
+        let read = self.scenario.cluster.client(&next, BACK_WITHIN).get(b"order", Consistency::Linearizable).await?;
+        ensure!(read.value.is_some(), "INV-DURABLE: the commit has left with the vote of {holder}");
         self.scenario.verdict().await.map(drop)
     }
 

@@ -65,7 +65,9 @@ pub fn operate(cluster: &Cluster, plan: &Plan, restarts: Restarts) -> impl Futur
     // Commits cannot wait for a witness or a delayed standby.
     let voters = cluster.voters().len();
     let lacks_spare = cluster.voters_with_data().len() < voters || (plan.is_delayed && voters == 3);
-    let (mut random, names, time) = (Random::new(!plan.seed), cluster.expected(), plan.time);
+    // Only the round swaps the roles of a sole voter and its spare, because it must know who votes.
+    let names = if voters == 1 { cluster.voters() } else { cluster.expected() };
+    let (mut random, time) = (Random::new(!plan.seed), plan.time);
     async move {
         loop {
             tokio::time::sleep(Duration::from_secs(random.pick(&[1, 2, 4, 8]))).await;

@@ -71,6 +71,8 @@ pub struct Round<'a> {
     newcomers: Vec<String>,
     /// A node that leaves the cluster, or comes and goes. It gets no faults, and is not restarted.
     leaving: Option<String>,
+    /// A non-voter that may have a vote for the moment.
+    extra_voter: Option<String>,
     /// Automatic failover is off.
     is_paused: bool,
     /// The status has said that writes go on during the active fault.
@@ -103,6 +105,7 @@ impl<'a> Round<'a> {
             may_exit,
             newcomers: Vec::new(),
             leaving: None,
+            extra_voter: None,
             is_paused: false,
             is_promised: false,
             restarts: Restarts::default(),
@@ -159,6 +162,10 @@ impl<'a> Round<'a> {
             match self.random.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9]) {
                 0 | 1 if is_settled && !self.replaceable().is_empty() => {
                     self.change_a_member().await?;
+                    continue;
+                }
+                8 | 9 if is_settled && !self.plan.non_voters.is_empty() => {
+                    self.move_a_vote().await?;
                     continue;
                 }
                 2 if is_settled => self.set_automatic_failover(false).await?,
@@ -400,7 +407,8 @@ impl<'a> Round<'a> {
             active.fault.add_to(&mut broken);
         }
         let view = self.scenario.cluster.view().await;
-        view.latest().is_some_and(|latest| must_accept_writes(&self.scenario.cluster.voters(), latest, &broken))
+        let voters = Vec::from_iter(self.scenario.cluster.voters().into_iter().chain(self.extra_voter.clone()));
+        view.latest().is_some_and(|latest| must_accept_writes(&voters, latest, &broken))
     }
 
     /// Returns the error for a violation of INV-ALIVE, which also says whether writes resumed later.

@@ -7,3 +7,4 @@ mod identity;
 mod join;
 pub mod members;
 pub mod non_voters;
+mod spare;

@@ -57,7 +57,7 @@ pub(crate) fn explain(view: &NodeView) -> v1::ExplainResponse {
         return summary(format!("{name} is the primary and the only member, so no other node could take over"));
     }
     if let Some(spares) = view.cluster.spares()
-        && view.cluster.present_and_future_voters().count() == 1
+        && view.cluster.has_sole_voter()
     {
         return summary(format!(
             "{name} is the primary and the only voter, so no other node takes over by itself; if it is lost, stop the spare \

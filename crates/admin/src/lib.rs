@@ -61,6 +61,7 @@ pub use self::settings::managed::check_record_size;
 pub mod tasks {
     pub use crate::backups::scheduler::{BackupState, make_scheduled_backups};
     pub use crate::schedule::run_scheduled_switchovers;
+    pub use crate::switchover::end_swaps;
     pub use crate::switchover::hand_over;
     pub use crate::verify::schedule::run_scheduled_verifications;
 }

@@ -1,11 +1,12 @@
-//! Changes of the members: an empty node takes the place of a member that lost its data directory, a member leaves, or it has
-//! moved.
+//! Changes of the members: an empty node takes the place of a member that lost its data directory, a member leaves, it has
+//! moved, or it gains or loses its vote.
 //!
 //! An empty node has a new id. The checks here need contact to other nodes: which node answers at the address, and
 //! that no node still runs under the old id. The rules that keep the cluster safe are checked again when the command is
 //! applied ([`understudy_rules::state::command`]).
 
 mod replacement;
+mod vote;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,11 +35,11 @@ const REPLACEMENT: &str = "the replacement of a member";
 const REMOVAL: &str = "the removal of a member";
 const ADMISSION: &str = "the admission of a name";
 const MOVE: &str = "the new address of a member";
-/// How long a removal may take. The primary has to take the node off the sync list, and the voters change.
-const REMOVAL_MAX: Duration = Duration::from_secs(30);
+/// How long a call waits for a change of the voters, in which the sync list changes too. A client waits a little longer by default.
+const VOTERS_CHANGE_MAX: Duration = Duration::from_secs(25);
 /// How long the replacement is retried. The cluster state may change between the plan and the command, Raft may need a
 /// new leader, or the primary may first have to remove the node from the sync list.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Admin {
     /// Adds the empty node at `peer_address`. Its released errors have no reason, so they are not [`RpcError`]s.
@@ -143,7 +144,7 @@ async fn remove(
     let begun = loop {
         let view = node.view.get();
         permit.check(&view.cluster)?;
-        check_majority_without(&view, leaves)?;
+        check_majority_without(&view, leaves, REMOVAL)?;
         let command = Command::RemoveMember { generation: view.cluster.generation, node: leaves };
         // The primary hands over only if nothing else is in the way. It may also have been promoted during its removal.
         let outcome = apply(&mut ClusterState::clone(&view.cluster), &command);
@@ -160,10 +161,7 @@ async fn remove(
             break generation;
         }
     };
-    let mut views = node.view.subscribe();
-    let has_ended = |view: &Arc<NodeView>| view.cluster.generation >= begun && view.cluster.leaving != Some(leaves);
-    let Ok(Ok(view)) = timeout(REMOVAL_MAX, views.wait_for(has_ended)).await.map(|view| view.map(|view| view.clone()))
-    else {
+    let Some(view) = wait_for_voters(node, begun, |cluster| cluster.leaving != Some(leaves)).await else {
         let why = format!("{name} is being removed, but this has not ended yet; see understudy status");
         return Err(RpcError::internal(why));
     };
@@ -172,6 +170,17 @@ async fn remove(
     }
     tracing::info!(%name, node = %leaves, "removed a member");
     Ok(v1::RemoveMemberResponse { node_id: leaves.to_string() })
+}
+
+/// Waits until the change of the voters that has `begun` in this generation `has_ended`; `None` if that takes too long.
+pub(crate) async fn wait_for_voters(
+    node: &NodeHandles,
+    begun: Generation,
+    has_ended: impl Fn(&ClusterState) -> bool,
+) -> Option<Arc<NodeView>> {
+    let mut views = node.view.subscribe();
+    let ended = views.wait_for(|view| view.cluster.generation >= begun && has_ended(&view.cluster));
+    Some(Arc::clone(&*timeout(VOTERS_CHANGE_MAX, ended).await.ok()?.ok()?))
 }
 
 /// A change of the members cancels an earlier removal, which may be unable to end. So it first gets some time.
@@ -184,7 +193,7 @@ async fn wait_for_other_removal(node: &NodeHandles, leaves: Option<NodeId>) {
 }
 
 /// The others must be able to decide without the node.
-fn check_majority_without(view: &NodeView, leaves: NodeId) -> Result<(), RpcError> {
+fn check_majority_without(view: &NodeView, leaves: NodeId, asked: &str) -> Result<(), RpcError> {
     let runs = |id: &NodeId| view.health.runs(*id);
     let others: Vec<NodeId> = view.cluster.present_voters().into_iter().filter(|id| *id != leaves).collect();
     let running = others.iter().filter(|id| runs(id)).count();
@@ -197,7 +206,7 @@ fn check_majority_without(view: &NodeView, leaves: NodeId) -> Result<(), RpcErro
     let silent = silent.join(", ");
     let why =
         format!("without {name} only {running} of {count} voters would run; bring back or replace {silent} first");
-    Err(RpcError::refused(REMOVAL, &why))
+    Err(RpcError::refused(asked, &why))
 }
 
 /// Asks Raft even if the name seems to need no admission, because this node may not know of its removal yet.
@@ -314,6 +323,8 @@ fn is_temporary(reason: &Rejection) -> bool {
             Rejection::Stale { .. }
                 | Rejection::Joining { .. }
                 | Rejection::Leaving { .. }
+                | Rejection::LosingVote { .. }
+                | Rejection::Swapping
                 | Rejection::ElectionOpen { .. }
         )
 }

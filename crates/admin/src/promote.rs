@@ -94,6 +94,14 @@ impl Admin {
             return Err(RpcError::not_ready(PROMOTION, "its cluster is starting"));
         }
         let known = self.finished_promotion(intent).ok_or_else(|| {
+            let view = self.node.view.get();
+            if view.cluster.has_sole_voter() && view.cluster.is_non_voter(view.me) {
+                let name = &self.node.config.name;
+                return RpcError::invalid_argument(format!(
+                    "this server is a spare: while the primary runs, use understudy switchover --to {name}; if the primary is \
+                     lost, stop this server, and run understudy recover --replace on its data directory"
+                ));
+            }
             RpcError::invalid_argument(
                 "this server is a member of a cluster, which elects its primary automatically; promote is for servers that \
                  follow an archive or show a paused restore",

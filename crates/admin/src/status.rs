@@ -310,6 +310,17 @@ fn obstacle(view: &NodeView, confirmed_here: bool) -> Option<(&'static str, Stri
     None
 }
 
+/// For people: which vote is moving.
+fn voters_change(cluster: &ClusterState) -> Option<String> {
+    let voters = cluster.names_of(&cluster.present_and_future_voters().collect());
+    let change = match cluster.leaving.filter(|_| cluster.leaving_stays) {
+        Some(node) => format!("{} is giving up its vote", cluster.name_of(node)),
+        None if cluster.is_swapping => format!("{} are swapping their roles", voters.join(" and ")),
+        None => return None,
+    };
+    Some(if voters.len() == 2 { format!("{change}; meanwhile two nodes vote, and writes need both") } else { change })
+}
+
 fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> v1::StatusResponse {
     let cluster = &view.cluster;
     let primary = view.primary();
@@ -367,6 +378,7 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
             repository: deciding_url(&cluster.settings).unwrap_or_default().to_owned(),
         }),
         scheduled: scheduled(cluster),
+        voters_change: voters_change(cluster).unwrap_or_default(),
         verification: verify::status(cluster),
         reseed: cluster.reseed.as_ref().map_or_else(String::new, |order| order.describe(cluster)),
         failover_off: !cluster.settings.automatic_failover,

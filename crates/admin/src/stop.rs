@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use understudy_api::error::RpcError;
 use understudy_api::v1;
+use understudy_member::lifecycle::last_wal::LeftBehind;
 use understudy_member::mesh::bootstrap::identify;
 use understudy_member::node::{NodeHandles, StopMode, StopOrder};
 use understudy_rules::access::Caller;
@@ -43,12 +44,19 @@ impl Admin {
         permit.audited(format!("mode {mode:?}, restart {restart}, force {force}"), ordering.await)?;
 
         // In mode smart, the server first waits for this very answer.
-        let mut unarchived = self.node.unarchived_at_stop.subscribe();
-        if mode == StopMode::Fast && !restart && self.node.view.with(|view| view.archive.is_some()) {
-            self.node.stop.run_until_cancelled(async { drop(unarchived.wait_for(Option::is_some).await) }).await;
+        let mut left_behind = self.node.left_behind.subscribe();
+        let has_last_wal = self.node.view.with(|view| view.archive.is_some() || view.primary_of.is_some());
+        if mode == StopMode::Fast && !restart && has_last_wal {
+            self.node.stop.run_until_cancelled(async { drop(left_behind.wait_for(Option::is_some).await) }).await;
         }
-        let unarchived_bytes = unarchived.get().unwrap_or_default();
-        Ok(v1::StopResponse { name: self.node.config.name.to_string(), unarchived_bytes })
+        let LeftBehind { unarchived_bytes, unsent } = left_behind.get().unwrap_or_default();
+        let view = self.node.view.get();
+        Ok(v1::StopResponse {
+            name: self.node.config.name.to_string(),
+            unarchived_bytes,
+            standby_behind: unsent.map_or_else(String::new, |(standby, _)| view.cluster.name_of(standby)),
+            unsent_bytes: unsent.map_or(0, |(_, bytes)| bytes),
+        })
     }
 
     /// Fails if the server could not start with its configuration file as it is now.
@@ -82,7 +90,7 @@ async fn check_not_needed(node: &NodeHandles, mode: StopMode) -> Result<(), RpcE
     let cluster = &view.cluster;
     let mut running: BTreeSet<NodeId> =
         cluster.present_and_future_voters().filter(|id| view.health.runs(*id)).collect();
-    let has_other_voters = !cluster.is_non_voter(view.me) && cluster.present_and_future_voters().count() > 1;
+    let has_other_voters = !cluster.is_non_voter(view.me) && !cluster.has_sole_voter();
     if !has_other_voters || view.waiting_for.is_some() || missing_majority(&view).is_some() {
         return Ok(());
     }

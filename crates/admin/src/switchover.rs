@@ -11,12 +11,15 @@
 //!
 //! All that keeps the data safe belongs to the election. If the next primary fails meanwhile, the old one wins, unless it stops.
 //!
+//! A sole voter [swaps](swap) its role with a spare.
+//!
 //! **Failover:** an election without the help of the primary. Any node can propose it. If the nodes that are left may lack
 //! acknowledged commits, it needs the consent of an operator, which the timeline history then shows.
 
 mod failover;
 mod majority;
 mod outcome;
+mod swap;
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -40,6 +43,7 @@ use understudy_types::{Lsn, NodeId, NodeName, TimelineId, WatchExt};
 pub(crate) use self::failover::fail_over;
 pub(crate) use self::majority::{LOST_FOR_GOOD, missing_majority, require_majority};
 use self::outcome::{ElectionResult, Goal, audit, wait_for_primary};
+pub use self::swap::end_swaps;
 use crate::permit::{Authorizer, Permit};
 use crate::{Admin, optional_name};
 
@@ -74,6 +78,7 @@ impl Admin {
             timeline: done.elected.timeline.get(),
             missed_reason: done.elected.missed.unwrap_or_default(),
             paused: Some(convert::duration_message(done.paused)),
+            spare: done.spare.map_or_else(String::new, |spare| view.cluster.name_of(spare)),
         })
     }
 }
@@ -92,8 +97,7 @@ fn requested_text(to: Option<&NodeName>) -> String {
 /// Returns the timeline if that took long. A second call does not try the timeline `given_up` again, which would double the pause.
 pub async fn hand_over(node: &Arc<NodeHandles>, given_up: Option<TimelineId>) -> Option<TimelineId> {
     let view = node.view.get();
-    if view.primary_of.is_none() || view.primary_of == given_up || view.cluster.present_and_future_voters().count() < 2
-    {
+    if view.primary_of.is_none() || view.primary_of == given_up || view.cluster.has_sole_voter() {
         return None;
     }
 
@@ -122,6 +126,8 @@ pub(crate) struct SwitchoverResult {
     pub elected: ElectionResult,
     /// How long no commit was accepted.
     pub paused: Duration,
+    /// The node that is left without a vote after a swap.
+    pub spare: Option<NodeId>,
 }
 
 /// Hands the role of this node over to `to`, or else to the best node. `why` is shown in the timeline history. Continues if
@@ -135,10 +141,7 @@ pub(crate) async fn switch_over(
 ) -> Result<SwitchoverResult, RpcError> {
     let task = tokio::spawn(async move {
         let details = requested_text(to.as_ref());
-        let outcome = match node.switching_over.try_lock() {
-            Ok(_one_at_a_time) => run(&node, &permit, from, to, why).await,
-            Err(_) => Err(RpcError::refused(ASKED, "another one is in progress")),
-        };
+        let outcome = run(&node, &permit, from, to, why).await;
         audit(&permit, &details, outcome.as_ref().map(|done| &done.elected));
         outcome
     });
@@ -152,15 +155,36 @@ async fn run(
     to: Option<NodeName>,
     why: String,
 ) -> Result<SwitchoverResult, RpcError> {
+    let Ok(one_at_a_time) = node.switching_over.try_lock() else {
+        return Err(RpcError::refused(ASKED, "another one is in progress"));
+    };
     let view = node.view.get();
     check_timeline(&view, ASKED, from)?;
-    let Some((engine, from)) = view.engine.clone().zip(view.primary_of) else { return Err(view.refusal(ASKED)) };
+    let Some(from) = view.primary_of else { return Err(view.refusal(ASKED)) };
     let requested = to.map(|name| view.member_named(&name)).transpose()?;
     if requested == Some(view.me) {
         let name = view.cluster.name_of(view.me);
         return Err(RpcError::invalid_argument(format!("{name} is the primary already; choose another node")));
     }
     check_other_member(&view, ASKED)?;
+
+    let handing_over = hand_role_over(node, permit, from, requested, why);
+    match swap::spare_of(&view.cluster, requested)? {
+        Some(spare) => swap::around(node, permit, one_at_a_time, (from, spare), handing_over).await,
+        None => handing_over.await,
+    }
+}
+
+/// Ends timeline `from`, whose primary this node is, with an election that prefers a voter.
+async fn hand_role_over(
+    node: &NodeHandles,
+    permit: &Permit,
+    from: TimelineId,
+    requested: Option<NodeId>,
+    why: String,
+) -> Result<SwitchoverResult, RpcError> {
+    let view = node.view.get();
+    let Some(engine) = view.engine.clone() else { return Err(view.refusal(ASKED)) };
     let next = next_primary(&view, requested, false).map_err(|why| RpcError::refused(ASKED, &why.to_string()))?;
     let to = next.winner;
     let name = view.cluster.name_of(to);
@@ -216,7 +240,7 @@ async fn run(
     if let ElectionResult { to, timeline, missed: None } = elected {
         tracing::info!(%timeline, to = %view.cluster.name_of(to), paused_ms = paused.as_millis(), "switched over");
     }
-    Ok(SwitchoverResult { from: view.me, elected, paused })
+    Ok(SwitchoverResult { from: view.me, elected, paused, spare: None })
 }
 
 /// Waits while there is an obstacle that may pass. `obstacle` gets the end that the WAL had at most one exchange ago.

@@ -29,11 +29,13 @@ use understudy_rules::state::rewind::Rewind;
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_store::{RocksConfig, RocksStore, StoreError};
 use understudy_types::data_dir::{
-    DAMAGE_FOUND, IDENTITY, PEERS, PROMISES, RAFT, RESTORED, RESTORED_NEW, REVERTED, STORE, SUCCESSORS, WAL, WAL_NEW,
+    DAMAGE_FOUND, IDENTITY, PEERS, PROMISES, RAFT, RECOVERING, RESTORED, RESTORED_NEW, REVERTED, STORE, SUCCESSORS,
+    WAL, WAL_NEW,
 };
+use understudy_types::text::with_causes;
 use understudy_types::{
-    FileError, Incarnation, NodeId, NodeName, Position, RevisionBump, SegmentSize, SystemId, TimelineHistoryError,
-    TimelineSwitch,
+    FileError, Incarnation, Lsn, NodeId, NodeName, Position, RevisionBump, SegmentNo, SegmentSize, SystemId,
+    TimelineHistory, TimelineHistoryError, TimelineSwitch,
 };
 use understudy_wal::files::{Files, RealFiles, read_file};
 use understudy_wal::segment::parse_segment_file_name;
@@ -73,6 +75,9 @@ pub struct NewCluster {
     /// What `reason` says.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Rewind>,
+    /// The slots that go on need the WAL from here on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slots_need: Option<Lsn>,
 }
 
 impl NewCluster {
@@ -81,12 +86,19 @@ impl NewCluster {
     }
 
     /// `original` is the `archive_url` of the old cluster, and `source` the repository from which the data comes.
-    pub fn succeeding(self, successor_kind: Option<SuccessorKind>, original: &str, source: &str) -> Self {
+    pub fn succeeding(
+        self,
+        successor_kind: Option<SuccessorKind>,
+        original: &str,
+        source: &str,
+        survivor: Option<NodeId>,
+    ) -> Self {
         let mut repositories = if original.is_empty() { vec![] } else { vec![original.to_owned(), source.to_owned()] };
         repositories.dedup();
 
         let is_encrypted = self.settings.archive_encryption;
-        let predecessor = Predecessor { system_id: self.old_system_id, successor_kind, repositories, is_encrypted };
+        let predecessor =
+            Predecessor { system_id: self.old_system_id, successor_kind, repositories, is_encrypted, survivor };
         Self { predecessor: Some(predecessor), ..self }
     }
 }
@@ -176,7 +188,7 @@ pub fn complete(data_dir: &Path) -> Result<(), NewClusterError> {
 
 /// Removes what a node was and has promised as a member of the old cluster.
 fn forget_member(data_dir: &Path) -> Result<(), NewClusterError> {
-    for name in [IDENTITY, PROMISES, RAFT, DAMAGE_FOUND, PEERS, REVERTED, SUCCESSORS] {
+    for name in [IDENTITY, PROMISES, RAFT, DAMAGE_FOUND, PEERS, RECOVERING, REVERTED, SUCCESSORS] {
         let path = data_dir.join(name);
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         match removed {
@@ -212,25 +224,47 @@ fn read(path: &Path) -> Result<Option<NewCluster>, NewClusterError> {
 /// Replaces `wal/` by a log with the new system id. A repetition after the last step copies the new log once more.
 fn replace_wal(data_dir: &Path, new: &NewCluster) -> Result<(), NewClusterError> {
     let (live, next) = (data_dir.join(WAL), data_dir.join(WAL_NEW));
+    let history = timeline_history(&new.history)?;
+    let config = WalConfig::new(next.clone(), new.system_id, new.segment_size);
     // `seeded::prepare` creates the watermark last.
     if !next.join("watermark").exists() {
-        let history = timeline_history(&new.history)?;
-        let config = WalConfig::new(next.clone(), new.system_id, new.segment_size);
-        let last = last_segment(&live, new).map_err(FileError::of("list", &live))?;
+        let last = segment_file(&live, new, new.segment_size.segment_of(new.end.lsn))?;
         seeded::prepare(Arc::new(RealFiles), &config, &history, new.end, |offset, buffer| {
             File::open(&last)?.read_exact_at(buffer, offset)
         })?;
     }
+    if let Err(error) = keep_wal_of_slots(&live, &config, &history, new) {
+        tracing::warn!(error = with_causes(&error), "cannot keep all wal of the slots, so those that need it are lost");
+    }
     Ok(placement::replace(&live, &next).map_err(FileError::of("replace", &live))?)
 }
 
-/// The file with the end of the data. The WAL may have begun a timeline there that has no record yet. Of several files of
-/// one segment, that of the newest timeline has all bytes.
-fn last_segment(wal: &Path, new: &NewCluster) -> io::Result<PathBuf> {
-    let wanted = new.segment_size.segment_of(new.end.lsn);
-    let is_last =
+/// Copies the earlier segments of the log in `old` into the new one.
+fn keep_wal_of_slots(
+    old: &Path,
+    config: &WalConfig,
+    history: &TimelineHistory,
+    new: &NewCluster,
+) -> Result<(), NewClusterError> {
+    let size = new.segment_size;
+    let needed = size.segment_of(new.slots_need.unwrap_or(new.end.lsn)).get()..size.segment_of(new.end.lsn).get();
+    for segment in needed.rev().map(SegmentNo::new) {
+        if segment_file(&config.dir, new, segment)?.is_file() {
+            continue;
+        }
+        let path = segment_file(old, new, segment)?;
+        let content = fs::read(&path).map_err(FileError::of("read", &path))?;
+        seeded::prepend_inherited(Arc::new(RealFiles), config, history, segment, content)?;
+    }
+    Ok(())
+}
+
+/// The WAL may have begun a timeline at its end that has no record yet. Of several files of one segment, that of the newest
+/// timeline has all bytes.
+fn segment_file(wal: &Path, new: &NewCluster, wanted: SegmentNo) -> Result<PathBuf, FileError> {
+    let is_wanted =
         |name: &String| parse_segment_file_name(name, new.segment_size).is_some_and(|(_, segment)| segment == wanted);
-    let newest = RealFiles.list(wal)?.into_iter().filter(is_last).max();
+    let newest = RealFiles.list(wal).map_err(FileError::of("list", wal))?.into_iter().filter(is_wanted).max();
     // At the start of a segment there is no such file, and none is read.
     Ok(wal.join(newest.unwrap_or_default()))
 }

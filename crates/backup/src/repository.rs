@@ -11,7 +11,7 @@
 //!   received/                                   the newest part of a copy of the WAL, see [`crate::wal_copy`]
 //!   conflict.json                               a server with another history was here, see [`crate::own_history`]
 //!   checks/                                     what is known to be damaged or suspect, see [`checks`]
-//!   fate/                                       whether the cluster runs, has ended or was replaced, see [`lifecycle`]
+//!   fate/, alive/                               whether the cluster runs, has ended or was replaced, see [`lifecycle`]
 //!   holds/, expiring/                           coordinate backups and expiries, see [`holds`]
 //! ```
 //!

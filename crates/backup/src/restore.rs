@@ -60,9 +60,11 @@ pub use self::target::{Target, time_text};
 use crate::lock::lock;
 use crate::new_cluster::{self, NewCluster};
 use crate::ownership;
+use crate::reading::ArchiveError;
 use crate::reading::command::AbsentSegments;
-use crate::repository::Repository;
+use crate::repository::{Encryption, Repository};
 use crate::succession::{Claim, Succession, SuccessionError};
+use understudy_rules::succession::Intent;
 
 /// A new cluster needs only the end of the replayed WAL.
 pub const REPLAY_RETENTION: RetentionSettings = RetentionSettings {
@@ -105,11 +107,18 @@ struct Start {
     paused: Option<NewCluster>,
     /// See [`Journal::regained`].
     regained: Vec<Change>,
+    /// Says which of several clusters is restored, if the request does not.
+    choice: Option<String>,
 }
 
 impl Start {
     /// `begun` is the journal in `data_dir`.
-    async fn new(request: &Request, data_dir: Option<&Path>, begun: Option<Journal>) -> Result<Self, RestoreError> {
+    async fn new(
+        request: &Request,
+        data_dir: Option<&Path>,
+        begun: Option<Journal>,
+        is_dry: bool,
+    ) -> Result<Self, RestoreError> {
         let begun = data_dir.zip(begun);
         let mut request = request.clone();
         if let Some((_, journal)) = &begun {
@@ -117,7 +126,13 @@ impl Start {
             request.bump_revision = request.bump_revision.or(journal.request.bump_revision);
         }
         let found = begun.as_ref().map(|(path, journal)| (*path, journal.data.old_system_id));
-        let mut repository = request.repository(request.system_id.or(found.map(|(_, id)| id))).await?;
+        let (system_id, choice) = match request.system_id.or(found.map(|(_, id)| id)) {
+            None if request.intent == Some(Intent::Copy) || (is_dry && request.intent.is_none()) => {
+                Box::pin(choose_cluster(&request)).await?
+            }
+            given => (given, None),
+        };
+        let mut repository = request.repository(system_id).await?;
         if let Some((path, found)) = found.filter(|(_, id)| *id != repository.system_id()) {
             let wanted = vec![repository.system_id()];
             return Err(RestoreError::OtherCluster { path: path.to_owned(), found, wanted });
@@ -133,7 +148,7 @@ impl Start {
             }
             paused => (None, paused.map(|journal| journal.data)),
         };
-        Ok(Self { repository, request, interrupted, paused, regained })
+        Ok(Self { repository, request, interrupted, paused, regained, choice })
     }
 
     fn succession(&self, then: TargetAction) -> Succession {
@@ -176,6 +191,23 @@ impl Start {
     }
 }
 
+/// The cluster for a request that names none and fences nobody, and what the user is told about the choice.
+async fn choose_cluster(request: &Request) -> Result<(Option<SystemId>, Option<String>), RestoreError> {
+    let has_backup_before_target = async |cluster| {
+        let planning = async { plan(&request.repository(Some(cluster)).await?, request, None, &[]).await };
+        let outcome = Box::pin(planning).await;
+        !matches!(
+            outcome,
+            Err(RestoreError::TooEarly { .. }
+                | RestoreError::NotFound { .. }
+                | RestoreError::Archive(ArchiveError::UnknownBackup { .. }))
+        )
+    };
+    let encryption = Encryption::with_key_file(request.key_file.as_deref());
+    let (chosen, choice) = Repository::newest_of_line(&request.url, encryption, has_backup_before_target).await?;
+    Ok((Some(chosen.system_id()), choice))
+}
+
 /// Restores into `data_dir`, which must be empty, or contain the same restore, interrupted, or one that has paused before
 /// the target.
 pub async fn restore(
@@ -206,7 +238,8 @@ pub async fn restore(
             });
         }
     }
-    let start = Start::new(request, Some(data_dir), begun).await?;
+    let start = Start::new(request, Some(data_dir), begun, false).await?;
+    let choice = start.choice.clone();
     let mut succession = start.succession(then);
     succession.check().await?;
     let repository = start.repository.clone();
@@ -216,7 +249,7 @@ pub async fn restore(
             return Err(after_claim(Box::pin(advice::improve(error, &repository, request)).await, &succession));
         }
     };
-    restored.warnings.extend(of_owner);
+    restored.warnings.extend(choice.into_iter().chain(of_owner));
     Ok(restored)
 }
 
@@ -280,7 +313,7 @@ async fn run(
 pub async fn dry_run(request: &Request, data_dir: Option<&Path>) -> Result<RestoreReport, RestoreError> {
     assert!(request.restore_command.is_none(), "a dry run cannot store what a restore command fetches");
     let begun = data_dir.map(|dir| find_begun(dir, request)).transpose()?.flatten();
-    let start = Start::new(request, data_dir, begun).await?;
+    let start = Start::new(request, data_dir, begun, true).await?;
     match Box::pin(foresee(&start, data_dir)).await {
         Ok(report) => Ok(report),
         Err(error) => Err(Box::pin(advice::improve(error, &start.repository, request)).await),
@@ -294,7 +327,7 @@ async fn foresee(start: &Start, data_dir: Option<&Path>) -> Result<RestoreReport
     if !data_dir.is_some_and(is_fetched) {
         find_whole(&mut plan, &start.request).await.map_err(|error| plan.explain(error))?;
     }
-    plan.warnings.extend(of_users);
+    plan.warnings.extend(of_users.into_iter().chain(start.choice.clone()));
     let Plan { archive, backup, limit, .. } = &plan;
     let last = archive.last_record(backup, archive.locate(backup.at.lsn).await?, limit.lsn).await?;
     let timeline = archive.history.timeline_at(Lsn::new(last.lsn.get().saturating_sub(1))).unwrap_or_default();

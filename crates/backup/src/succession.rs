@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use tokio::time::Instant;
 use understudy_rules::lifecycle::{SuccessorKind, Successors};
 use understudy_rules::succession::{Evidence, Handover, Intent, Kind, Order, RestoreMethod, Verdict, decide};
-use understudy_types::{SystemId, command_for};
+use understudy_types::{NodeId, SystemId, command_for};
 
 pub use self::error::SuccessionError;
 pub use self::evidence::{Findings, GatheredEvidence, Inquiry, gather, unknown_lifecycle};
@@ -78,6 +78,10 @@ pub struct Succession {
     announced_as: Option<SystemId>,
     /// See [`Inquiry::suspects`].
     suspects: Vec<Successor>,
+    /// The member from which `recover` makes the new cluster.
+    survivor: Option<NodeId>,
+    /// See [`Inquiry::known`].
+    known: Successors,
     claim: Option<Claim>,
     /// When the claim was written, or else the first step was taken.
     since: Option<Instant>,
@@ -93,18 +97,15 @@ pub struct Succession {
 }
 
 impl Succession {
-    pub(crate) fn new(
-        order: Order,
-        given: Repository,
-        key_file: Option<PathBuf>,
-        announced_as: Option<SystemId>,
-    ) -> Self {
+    pub fn new(order: Order, given: Repository, key_file: Option<PathBuf>, announced_as: Option<SystemId>) -> Self {
         Self {
             order,
             given,
             key_file,
             announced_as: announced_as.filter(|_| order.intent != Some(Intent::Copy)),
             suspects: Vec::new(),
+            survivor: None,
+            known: Successors::default(),
             claim: None,
             since: None,
             read_after: Instant::now(),
@@ -118,6 +119,12 @@ impl Succession {
 
     pub(crate) fn suspecting(self, suspects: &[Successor]) -> Self {
         Self { suspects: suspects.to_vec(), ..self }
+    }
+
+    /// For `recover`. `known` are the successors of which the survivor knows.
+    #[must_use]
+    pub fn of_survivor(self, survivor: NodeId, known: Successors) -> Self {
+        Self { survivor: Some(survivor), known, ..self }
     }
 
     /// `None` until the old cluster may be fenced.
@@ -137,7 +144,7 @@ impl Succession {
             order: self.order,
             given: Some(&self.given),
             key_file: self.key_file.as_deref(),
-            known: Successors::default(),
+            known: self.known.clone(),
             suspects: &self.suspects,
             history: data.map(|data| data.history.as_slice()),
             data,
@@ -196,7 +203,7 @@ impl Succession {
 
     /// After `None`, the caller waits until the next step [is due](Self::is_due), replays what has arrived, and takes that step.
     /// After a success, it must create the cluster. `remember` stores the id of the new cluster before the repository learns of it.
-    pub(crate) async fn step<E: From<SuccessionError>>(
+    pub async fn step<E: From<SuccessionError>>(
         &mut self,
         cluster: NewCluster,
         mut findings: Findings,
@@ -225,8 +232,8 @@ impl Succession {
             }
             Verdict::Ask => {
                 // A failure is tried again, and reported in the end.
-                let is_written =
-                    self.given.impatiently(self.given.note_successor(new, SuccessorKind::Replaces)).await.is_ok();
+                let claiming = self.given.note_successor_of(new, SuccessorKind::Replaces, self.survivor);
+                let is_written = self.given.impatiently(claiming).await.is_ok();
                 if is_written {
                     self.note_claim(new);
                     self.handover = Handover::Asked;
@@ -250,7 +257,11 @@ impl Succession {
         let has_announced = self.claim.is_some() || self.announced_as == Some(gathered.system_id);
         if has_announced && gathered.findings.iter().any(|(kind, _)| *kind == Kind::Dismissed) {
             self.claim = None;
-            return Err(SuccessionError::Lifted { old: self.given.system_id() });
+            let old = self.given.system_id();
+            return Err(match self.survivor {
+                Some(_) => SuccessionError::TurnedDown { old },
+                None => SuccessionError::Lifted { old },
+            });
         }
         if gathered.has_claim {
             self.note_claim(gathered.system_id);
@@ -285,7 +296,7 @@ impl Succession {
     ) -> SuccessionOutcome {
         let NewCluster { system_id: new, old_system_id: old, .. } = settled.cluster;
         if self.order.intent == Some(Intent::Copy) {
-            return SuccessionOutcome { cluster: settled.cluster.succeeding(None, "", ""), ..settled };
+            return SuccessionOutcome { cluster: settled.cluster.succeeding(None, "", "", None), ..settled };
         }
 
         // A fence goes only where the operator points, unless the old cluster has demoted itself for it.
@@ -297,7 +308,7 @@ impl Succession {
             false => not_fenced(old, new, &self.original_url, self.given.is_encrypted()),
         };
         if successor_kind.is_some() {
-            settled.cluster = settled.cluster.succeeding(successor_kind, first, self.given.url());
+            settled.cluster = settled.cluster.succeeding(successor_kind, first, self.given.url(), self.survivor);
         }
         if let Some(predecessor) = &settled.cluster.predecessor
             && let Err(error) = announce(predecessor, new, self.key_file.as_deref()).await

@@ -42,7 +42,7 @@ pub use stream::{SlotMessage, SlotStream};
 #[derive(Debug, Clone)]
 pub struct SlotAddress {
     pub name: ReplicationName,
-    /// Another cluster refuses the call.
+    /// Another cluster refuses the call, unless it has taken over the slots of this one.
     pub cluster: Option<SystemId>,
 }
 
@@ -289,9 +289,9 @@ impl Database {
             self.reads.check_position(position)?;
         }
         let (engine, timeline) = self.reads.primary(operation)?;
-        let found = self.view().cluster.system_id;
-        if let Some(expected) = cluster.filter(|expected| *expected != found) {
-            return Err(RpcError::wrong_cluster(expected, found));
+        let own = Arc::clone(&self.view().cluster);
+        if let Some(expected) = cluster.filter(|it| *it != own.system_id && !own.slot_ancestors().contains(it)) {
+            return Err(RpcError::wrong_cluster(expected, own.system_id));
         }
         // A standby may apply safe WAL before the primary does.
         let (safe, end) = (engine.safe().get(), engine.wal().end());

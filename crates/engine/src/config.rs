@@ -15,6 +15,8 @@ pub struct EngineConfig {
     /// The node's data directory. The WAL is in its subdirectory `wal`.
     pub data_dir: PathBuf,
     pub system_id: SystemId,
+    /// The earlier clusters whose logical slots go on in this one.
+    pub slot_ancestors: Vec<SystemId>,
     pub segment_size: SegmentSize,
     /// Limit for commits that are appended but not visible, in bytes. Further ones wait in the queue.
     pub queue_bytes_max: u64,
@@ -30,6 +32,7 @@ impl EngineConfig {
         Self {
             data_dir: data_dir.into(),
             system_id,
+            slot_ancestors: Vec::new(),
             segment_size: SegmentSize::DEFAULT,
             queue_bytes_max: QUEUE_BYTES_MAX,
             ring_bytes_max: RING_BYTES_MAX,

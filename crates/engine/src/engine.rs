@@ -91,7 +91,7 @@ impl Engine {
         let visible = check_store(store.applied(), &recovery, config.segment_size.log_start())?;
         let catalog = Catalog::read(
             &mut TxnOverlay::new(&mut *store.snapshot(visible.lsn), &PendingCommits::default(), &|| false),
-            config.system_id,
+            &config,
         );
         let catalog = catalog.map_err(OverlayError::into_store_error)?;
         let ages = Ages::new(files, clock.monotonic());
@@ -195,6 +195,11 @@ impl Engine {
         if self.shared().fenced.swap(is_fenced, Ordering::SeqCst) != is_fenced {
             self.shared().locks_released.send_replace(());
         }
+    }
+
+    /// Whether commits that were taken before a fence or a pause may still be on their way into the WAL.
+    pub fn is_appending(&self) -> bool {
+        self.shared().open_timeline().is_some_and(|open_timeline| open_timeline.queue.is_batch_running())
     }
 
     /// Changes when a request that has met a lock may get another answer: a prepared transaction was finished, or the

@@ -345,5 +345,5 @@ fn read_tables(shared: &Shared, visible: Lsn, pending: &PendingCommits) -> Resul
     let mut overlay = TxnOverlay::new(&mut *snapshot, pending, &|| false);
     let mut locks = Locks::default();
     two_phase::visit_all(&mut overlay, |id, position, prepared, bytes| locks.add(id, position.lsn, prepared, bytes))?;
-    Ok((overlay.clock_ms()?, locks, Catalog::read(&mut overlay, shared.config.system_id)?))
+    Ok((overlay.clock_ms()?, locks, Catalog::read(&mut overlay, &shared.config)?))
 }

@@ -3,7 +3,9 @@
 //! It learns of them from the repository, from the heartbeats of other members, and from a recovered server that refuses its heartbeats.
 //! The file `successors` keeps that over a restart, and the agent makes a [`Fence`] of it.
 
+mod claims;
 pub mod ending;
+pub mod last_wal;
 mod overlap;
 mod repository;
 

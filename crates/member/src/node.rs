@@ -173,7 +173,6 @@ impl Node {
             config.initial_cluster = InitialCluster::from([(config.name.clone(), config.address.clone())]);
             // A spare that was recovered is the only voter of its new cluster.
             if config.kind == MemberKind::NonVoter {
-                tracing::warn!("this node votes in its new cluster; remove the setting non_voter");
                 config.kind = MemberKind::Regular;
             }
         }
@@ -280,7 +279,7 @@ impl Node {
             observer,
             promoter,
             stop_order: watch::Sender::new(None),
-            unarchived_at_stop: watch::Sender::new(None),
+            left_behind: watch::Sender::new(None),
             checking_stop: RwLock::new(()),
             switching_over: Mutex::new(()),
             failure: watch::Sender::new(None),

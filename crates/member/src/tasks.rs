@@ -32,10 +32,12 @@ pub enum Task {
     Source,
     /// A standby checks that it could continue the archive as the primary.
     RepositoryAccess,
+    /// The primary looks for the claim of a cluster that replaces this one.
+    Claims,
 }
 
 impl Task {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Backup,
         Self::Repository,
         Self::Hook,
@@ -48,6 +50,7 @@ impl Task {
         Self::Demotion,
         Self::Source,
         Self::RepositoryAccess,
+        Self::Claims,
     ];
 
     pub const fn as_str(self) -> &'static str {
@@ -64,6 +67,7 @@ impl Task {
             Self::Demotion => "demotion",
             Self::Source => "source",
             Self::RepositoryAccess => "repository_access",
+            Self::Claims => "claims",
         }
     }
 }

@@ -147,6 +147,10 @@ impl Network {
         state.members.get(&node).map(|member| &member.name).or_else(|| state.former_members.get(&node)).cloned()
     }
 
+    fn is_non_voter(&self, node: NodeId) -> bool {
+        self.shared.applied.with(|applied| applied.state.is_non_voter(node))
+    }
+
     fn note_refusal(&self, target: NodeId, address: &str, status: &Status) {
         let mut refusals = self.shared.refusals.lock();
         if !matches!(status.code(), Code::FailedPrecondition | Code::PermissionDenied | Code::Unauthenticated) {

@@ -10,6 +10,8 @@
 
 use std::time::Duration;
 
+use understudy_types::Backoff;
+
 use openraft::{Config, SnapshotPolicy};
 use understudy_types::millis;
 
@@ -58,6 +60,8 @@ pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before an unreachable node is tried again. It does not grow, because a node that has restarted refuses messages until
 /// it is admitted, and then cannot rejoin before it has the log.
 pub(crate) const BACKOFF: Duration = Duration::from_millis(50);
+/// Nothing waits for a non-voter, so the pause for one that stays away grows.
+pub(crate) const NON_VOTER_BACKOFF: Backoff = Backoff::from_millis(50, 1_000).growing_by_half();
 
 /// Limit for each step of a handover, in round trips: the target receives the complete log, accepts, and is elected.
 pub(crate) const HANDOVER_ROUND_TRIPS: u32 = 2;

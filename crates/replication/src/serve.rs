@@ -308,13 +308,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_refusal_of_a_stranger_is_recognized_by_its_header_and_by_its_text() {
+    fn the_refusal_of_a_stranger_is_recognized_by_its_header() {
         let refusal = not_a_member(NodeId::new(7));
         let reworded = Status::with_metadata(refusal.code(), "other words", refusal.metadata().clone());
-        let without_header = Status::new(refusal.code(), refusal.message());
 
         assert!(is_not_a_member(&reworded));
-        assert!(is_not_a_member(&without_header));
         assert!(!is_not_a_member(&Status::failed_precondition("other words")));
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use understudy_types::{Position, SystemId, command_for};
+use understudy_types::{NodeId, Position, SystemId, command_for};
 
 use crate::state::ClusterState;
 
@@ -112,6 +112,9 @@ pub struct Predecessor {
     /// URLs. The predecessor itself reads the first one, and its standbys may read another.
     pub repositories: Vec<String>,
     pub is_encrypted: bool,
+    /// The member from which `recover` has made this cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub survivor: Option<NodeId>,
 }
 
 /// Why a node refuses writes, keep-alives and reads of the latest data, whatever its role is.
@@ -121,7 +124,7 @@ pub enum Fence {
     Demoted,
     /// The server has just started, and the repository may know of a replacement.
     Starting,
-    /// The server stops without a successor, and archives its last commits.
+    /// The server stops without a successor, and hands out its last commits.
     Stopping,
 }
 

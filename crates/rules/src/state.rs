@@ -79,10 +79,16 @@ pub struct ClusterState {
     /// has joined.
     #[serde(default)]
     pub joining: Option<NodeId>,
-    /// The member that is being removed (see [`crate::members::membership`]). No other member can be added until this has
+    /// The member that is leaving the voters (see [`crate::members::membership`]). No other voter can be added until this has
     /// ended, and a repair cancels it.
     #[serde(default)]
     pub leaving: Option<NodeId>,
+    /// Whether `leaving` stays as a non-voter. Otherwise it is removed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub leaving_stays: bool,
+    /// A sole voter and its spare swap their roles. Meanwhile both vote, and no other change of the voters begins.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_swapping: bool,
     /// Replaced and removed nodes with their former names. Their ids cannot join again.
     #[serde(default)]
     pub former_members: BTreeMap<NodeId, NodeName>,
@@ -310,6 +316,13 @@ impl ClusterState {
         self.history.iter().filter_map(HistoryEntry::rewind).chain(self.pending_rewind()).filter_map(|it| it.parent)
     }
 
+    /// The ancestors whose logical slots go on in this cluster, because only takeovers lie in between.
+    pub fn slot_ancestors(&self) -> Vec<SystemId> {
+        let rewinds = self.history.iter().filter_map(HistoryEntry::rewind).chain(self.pending_rewind());
+        let births = rewinds.filter(|rewind| rewind.parent.is_some()).rev();
+        births.take_while(|rewind| rewind.keeps_slots).filter_map(|rewind| rewind.parent).collect()
+    }
+
     /// The last promotion. During an election, the primary may already be down.
     pub fn primary(&self) -> Option<&HistoryEntry> {
         self.history.last()
@@ -371,7 +384,17 @@ impl ClusterState {
         self.members.iter().filter(|(_, member)| member.kind.gets_vote()).map(|(id, _)| *id)
     }
 
-    /// Whether `node` is a member that never gets a vote.
+    /// Whether one member has the only vote, and no other is about to get one.
+    pub fn has_sole_voter(&self) -> bool {
+        self.present_and_future_voters().count() == 1
+    }
+
+    /// The node that is leaving the voters, until DropMember has taken its vote.
+    pub fn next_to_drop(&self) -> Option<NodeId> {
+        self.leaving.filter(|node| self.members.get(node).is_some_and(|member| member.kind.gets_vote()))
+    }
+
+    /// Whether `node` is a member that neither has a vote nor is about to get one.
     pub fn is_non_voter(&self, node: NodeId) -> bool {
         self.members.get(&node).is_some_and(|member| !member.kind.gets_vote())
     }

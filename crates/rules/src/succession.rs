@@ -162,8 +162,9 @@ impl Order {
         !self.has_target
             && match self.method {
                 RestoreMethod::Promote => self.intent != Some(Intent::Copy),
-                RestoreMethod::Restore | RestoreMethod::RestoreFrom => self.intent == Some(Intent::Replace),
-                RestoreMethod::Recover => false,
+                RestoreMethod::Restore | RestoreMethod::RestoreFrom | RestoreMethod::Recover => {
+                    self.intent == Some(Intent::Replace)
+                }
             }
     }
 
@@ -234,12 +235,7 @@ pub fn decide(order: Order, evidence: Evidence) -> Verdict {
         return Verdict::Ask;
     }
 
-    let successor_kind = match (order.method, order.intent) {
-        (_, Some(Intent::Copy)) => None,
-        // Nobody has named the repository, and the disk may be a copy. The old members are fenced at the survivor's address.
-        (RestoreMethod::Recover, _) => Some(SuccessorKind::Promoted),
-        (_, Some(Intent::Replace) | None) => Some(SuccessorKind::Replaces),
-    };
+    let successor_kind = (order.intent != Some(Intent::Copy)).then_some(SuccessorKind::Replaces);
     Verdict::GoOn { successor_kind, is_complete, warnings: findings }
 }
 

@@ -9,7 +9,7 @@ use futures::future::{LocalBoxFuture, join_all};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use understudy_admin::tasks::{
-    BackupState, make_scheduled_backups, run_scheduled_switchovers, run_scheduled_verifications,
+    BackupState, end_swaps, make_scheduled_backups, run_scheduled_switchovers, run_scheduled_verifications,
 };
 use understudy_admin::usage::Usage;
 use understudy_database::access::Logins;
@@ -191,6 +191,7 @@ impl Server {
         let backup_state = backups.subscribe();
         tokio::spawn(make_scheduled_backups(Arc::clone(node.handles()), backups, stop_serving.clone()));
         tokio::spawn(run_scheduled_switchovers(Arc::clone(node.handles())));
+        tokio::spawn(end_swaps(Arc::clone(node.handles())));
         tokio::spawn(run_scheduled_verifications(Arc::clone(node.handles())));
 
         let logins = Arc::new(Logins::new(node.handles().view.subscribe(), Arc::clone(&node.handles().machine.clock)));

@@ -4,7 +4,7 @@
 //! a signal, or Cluster.Stop
 //!   -> a primary hands its role over
 //!   -> mode smart: the client port takes no new requests, and the open ones end
-//!   -> a primary without a successor archives its last commits, unless it restarts
+//!   -> a primary without a successor sends its last commits to its standbys, and archives them unless it restarts
 //!   -> archive_command and on_role_change end, while the node is still a standby
 //!   -> a Raft leader transfers its leadership
 //!   -> the etcd port takes no new requests, and the open ones end
@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use understudy_admin::tasks::hand_over;
-use understudy_member::lifecycle::ending::archive_before_stop;
+use understudy_member::lifecycle::last_wal;
 use understudy_member::node::{NodeHandles, StopMode, StopOrder};
 use understudy_telemetry::log;
 use understudy_types::WatchExt;
@@ -90,7 +90,7 @@ async fn prepare(
         }
     }
     let restarts = node.stop_order.get().is_some_and(|order| order.restart);
-    node.unarchived_at_stop.send_replace(Some(if restarts { 0 } else { archive_before_stop(node).await }));
+    node.left_behind.send_replace(Some(last_wal::hand_out(node, restarts).await));
     node.archiver.stop.cancel();
     node.archiver.ended.cancelled().await;
     // Another node may have failed meanwhile.

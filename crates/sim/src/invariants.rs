@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use understudy_member::node::NodeHandles;
-use understudy_rules::state::ClusterState;
+use understudy_rules::state::{ClusterState, MemberKind};
 use understudy_types::{Generation, Incarnation, Lsn, NodeId, Position, TimelineHistory, TimelineId, WatchExt};
 
 /// The state of a node at one moment.
@@ -63,7 +63,10 @@ impl Invariants {
         if last.as_ref().is_none_or(|last| !Arc::ptr_eq(&last.cluster, cluster)) {
             self.check_state(cluster)?;
         }
-        let voting = raft_voters.iter().find(|voter| cluster.is_non_voter(**voter));
+        // A member that has lost its vote leaves the voters of Raft next. One that gets a vote may not have applied that yet.
+        let has_latest = self.states.last_key_value().is_some_and(|(_, latest)| latest == cluster);
+        let is_settled = |voter: &&NodeId| has_latest && cluster.leaving != Some(**voter);
+        let voting = raft_voters.iter().filter(is_settled).find(|voter| cluster.is_non_voter(**voter));
         ensure!(voting.is_none(), "INV-NON-VOTER: {voting:?} is a voter of Raft");
         let before = last.map_or(TimelineId::NONE, |last| last.sealed);
         ensure!(sealed >= before, "INV-SEALED: the seal went back from timeline {before} to {sealed}");
@@ -142,12 +145,15 @@ fn check_non_voters(before: &ClusterState, after: &ClusterState) -> Result<()> {
     for (node, member) in &after.members {
         let name = &member.name;
         let earlier = before.member_named(name).map(|node| before.members[&node].kind);
-        ensure!(earlier.is_none_or(|kind| kind == member.kind), "INV-NON-VOTER: {name} has changed its kind");
+        let moves_vote = after.joining == Some(*node) || (after.leaving == Some(*node) && after.leaving_stays);
+        let may_be =
+            |kind: MemberKind| kind == member.kind || (moves_vote && kind.has_data() && member.kind.has_data());
+        ensure!(earlier.is_none_or(may_be), "INV-NON-VOTER: {name} has changed its kind");
 
         let is_counted = member.voter
             || after.sync.members.contains(node)
             || after.primary().is_some_and(|primary| primary.node == *node)
-            || [after.joining, after.leaving].contains(&Some(*node));
+            || after.joining == Some(*node);
         ensure!(member.kind.gets_vote() || !is_counted, "INV-NON-VOTER: the cluster depends on {name}");
     }
     Ok(())

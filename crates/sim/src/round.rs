@@ -18,7 +18,7 @@ use crate::settle::Settle;
 use crate::world::World;
 
 /// The possible numbers of nodes, each with its weight. The cost of a cluster grows with the square of its size.
-const NODES: [(u8, usize); 7] = [(1, 2), (2, 4), (3, 19), (4, 2), (5, 4), (6, 1), (7, 1)];
+const NODES: [(u8, usize); 7] = [(1, 5), (2, 4), (3, 19), (4, 2), (5, 4), (6, 1), (7, 1)];
 /// The possible steps of time, and so the delays of the network, in milliseconds.
 const STEPS_MS: [u64; 6] = [2, 5, 10, 10, 10, 10];
 /// The step where the surroundings make the delays, so that shorter ones would show nothing more.
@@ -67,7 +67,8 @@ pub fn run(options: &soak::Options, seed: u64, time: Duration, settle: Settle) -
     let mut plan = Plan::new(&soak::Options { nodes: Some(nodes), ..options.clone() }, seed);
     plan.time = clock::time;
     // Every third seed, shifted so that it does not coincide with the other choices that the plan makes by threes.
-    if (seed + seed / 3).is_multiple_of(3) {
+    // Most sole voters have a spare.
+    if (seed + seed / 3).is_multiple_of(3) || (nodes == 1 && random.below(3) > 0) {
         plan = plan.with_non_voters(&mut random);
     }
     if seed.is_multiple_of(2) {

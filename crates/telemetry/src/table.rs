@@ -114,7 +114,7 @@ metrics! {
     MEMBER_HEARD = Gauge "understudy_member_heard_age_seconds" ["member"] "The time since this node last received a report from the member; 0 for itself.";
     MEMBER_STATE = Gauge "understudy_member_state" ["member", "state"] "1 for the state of each member as shown by status, 0 for the others.";
     MEMBER_SYNC_STATE = Gauge "understudy_member_sync_state" ["member", "sync_state"] "1 for the sync state of each standby (sync, quorum, potential or async), 0 for the others; the primary has none of them.";
-    MEMBER_NON_VOTER = Gauge "understudy_member_non_voter" ["member"] "1 for a member that never gets a vote, 0 for the others.";
+    MEMBER_NON_VOTER = Gauge "understudy_member_non_voter" ["member"] "1 for a non-voter, 0 for the others.";
     MEMBER_HISTORY_HELD = Gauge "understudy_member_history_held_from_bytes" ["member"] "The LSN from which old versions are kept for the scans on a standby; absent if none are kept for it.";
     MEMBER_DAMAGED = Gauge "understudy_member_damaged" ["member"] "1 for a member that may lack WAL that it has acknowledged; it does not count for commits and elections.";
     MEMBER_HANDICAP = Gauge "understudy_member_handicap" ["member", "handicap"] "1 for each handicap that a member has, 0 for the others; the failover documentation lists them.";

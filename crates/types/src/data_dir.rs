@@ -50,6 +50,8 @@ pub const MARKS: &str = "marks";
 pub const PEERS: &str = "peers";
 /// The clusters that were made from this one.
 pub const SUCCESSORS: &str = "successors";
+/// The id of the cluster that an interrupted `understudy recover` has claimed.
+pub const RECOVERING: &str = "recovering";
 /// A request of `understudy access regain`.
 pub const REGAIN: &str = "regain";
 /// What became of that request.

@@ -24,6 +24,8 @@ pub struct ClusterVersion(u32);
 pub enum Feature {
     /// Every change of the cluster state, except those that the rise to [`ClusterVersion::OLDEST`] needs.
     Changes,
+    /// A member gains or loses its vote, and keeps its data.
+    MovingVotes,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -63,7 +65,7 @@ impl ClusterVersion {
     /// The oldest version in which this program works, that of 0.6.0.
     pub const OLDEST: Self = Self(12);
     /// The newest version that this program supports.
-    pub const NEWEST: Self = Self(12);
+    pub const NEWEST: Self = Self(13);
 
     /// Zero stands for a node or a message from before there were cluster versions.
     pub const fn new(number: u32) -> Self {
@@ -95,6 +97,7 @@ impl Feature {
     pub const fn since(self) -> ClusterVersion {
         match self {
             Self::Changes => ClusterVersion::OLDEST,
+            Self::MovingVotes => ClusterVersion(13),
         }
     }
 }
@@ -117,6 +120,7 @@ impl fmt::Display for Feature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Changes => "a change of the cluster",
+            Self::MovingVotes => "moving a vote",
         })
     }
 }
@@ -144,6 +148,6 @@ mod tests {
         assert_eq!(ClusterVersion::NEWEST.check_supported(), Ok(()));
         let next = ClusterVersion::new(ClusterVersion::NEWEST.get() + 1);
         let refused = next.check_supported().expect_err("too new").to_string();
-        assert!(refused.contains("version 13") && refused.contains("up to 12"), "{refused}");
+        assert!(refused.contains("version 14") && refused.contains("up to 13"), "{refused}");
     }
 }

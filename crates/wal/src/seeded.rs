@@ -106,6 +106,21 @@ pub fn prepend(
     Ok(())
 }
 
+/// Like [`prepend`], for a segment file of the cluster whose data this one continues. Only its header differs.
+pub fn prepend_inherited(
+    files: Arc<dyn Files>,
+    config: &WalConfig,
+    history: &TimelineHistory,
+    segment: SegmentNo,
+    mut content: Vec<u8>,
+) -> Result<(), WalError> {
+    let size = config.segment_size;
+    let decoder = Decoder::of_chain(config.system_id, size, Arc::new(Chain::new(history.clone())));
+    let header = decoder.header_at(size.start_of(segment)).encode();
+    content.splice(..header.len().min(content.len()), header);
+    prepend(files, config, history, segment, &content)
+}
+
 /// The part of `history` that a log contains which ends at `at`.
 fn chain_at(directory: &Directory, history: &TimelineHistory, at: Position) -> Result<Chain, WalError> {
     let begin = directory.segment_size.log_start();

@@ -27,6 +27,8 @@ const SEED_POLL: Duration = Duration::from_millis(5);
 const DELAYS_MS: [u64; 6] = [0, 0, 20, 50, 120, 400];
 /// The same from the start of a node that replaces a member itself, which first has to fall silent.
 const SELF_REPLACE_DELAYS_MS: [u64; 8] = [0, 500, 1_000, 1_100, 1_250, 1_600, 2_200, 3_300];
+/// The same for a swap, which is a join, an election and a removal.
+const SWAP_DELAYS_MS: [u64; 12] = [0, 20, 60, 120, 200, 300, 400, 550, 700, 900, 1_200, 1_600];
 const AUTOMATIC: [&str; 2] = ["--auto-join", "--auto-replace"];
 
 /// What the operator asks of the other members.
@@ -38,6 +40,10 @@ enum Request {
     SetAddress,
     Remove,
     Add,
+    GiveVote,
+    TakeVote,
+    /// A switchover of the sole voter to this spare.
+    Swap,
 }
 
 /// When the fault begins.
@@ -73,6 +79,36 @@ impl Round<'_> {
             _ => self.remove_and_add_member(name, moment).await?,
         }
         self.settle().await
+    }
+
+    /// Gives a vote and takes it again, does the opposite, or swaps the roles of a sole voter and its spare twice.
+    pub(super) async fn move_a_vote(&mut self) -> Result<()> {
+        let spare = self.plan.non_voters[0].clone();
+        let voters = self.scenario.cluster.voters();
+        let standby = self.random.pick(&self.scenario.cluster.voters_with_data().iter().collect::<Vec<_>>()).clone();
+        let steps = match (voters.len(), self.random.pick(&[true, true, false])) {
+            (1, true) => [(Request::Swap, &spare), (Request::Swap, &standby)],
+            (2.., false) => [(Request::TakeVote, &standby), (Request::GiveVote, &standby)],
+            _ => [(Request::GiveVote, &spare), (Request::TakeVote, &spare)],
+        };
+
+        let changing = steps[0].1;
+        self.extra_voter = (*changing == spare).then(|| spare.clone());
+        for (request, name) in steps {
+            let mut moment = Moment::DuringRequest;
+            loop {
+                self.newcomers = vec![changing.clone()];
+                self.ask(request, name, moment).await?;
+                self.settle().await?;
+                // A fault may take a swap back.
+                if request != Request::Swap || self.scenario.primary().await? == *name {
+                    break;
+                }
+                moment = Moment::Never;
+            }
+        }
+        self.extra_voter = None;
+        Ok(())
     }
 
     async fn move_member(&mut self, name: &str) -> Result<()> {
@@ -139,8 +175,16 @@ impl Round<'_> {
         if self.random.pick(&[true, false]) {
             targets.sort_by_key(|target| target.name != name);
         }
-        let delays_ms: &[u64] =
-            if matches!(request, Request::SelfReplace(_)) { &SELF_REPLACE_DELAYS_MS } else { &DELAYS_MS };
+        let delays_ms: &[u64] = match request {
+            Request::SelfReplace(_) => &SELF_REPLACE_DELAYS_MS,
+            Request::Swap => &SWAP_DELAYS_MS,
+            Request::Replace
+            | Request::SetAddress
+            | Request::Remove
+            | Request::Add
+            | Request::GiveVote
+            | Request::TakeVote => &DELAYS_MS,
+        };
         let delay = Duration::from_millis(self.random.pick(delays_ms));
         println!("{}  members {}: {name} at {address}", self.time_of_day(), request.name());
         self.report.count(request.name());
@@ -229,6 +273,9 @@ impl Request {
             Self::SetAddress => "set-address",
             Self::Remove => "remove",
             Self::Add => "add",
+            Self::GiveVote => "give-vote",
+            Self::TakeVote => "take-vote",
+            Self::Swap => "swap",
         }
     }
 
@@ -245,6 +292,17 @@ impl Request {
                 Self::SetAddress => (other.set_member_address(name, address).await.map(drop), None),
                 Self::Remove => (other.remove_member(name).await.map(drop), Some("is not a member")),
                 Self::Add => (other.add_member(address).await.map(drop), Some("member already")),
+                Self::GiveVote => (other.set_vote(name, true).await.map(drop), None),
+                Self::TakeVote => {
+                    let outcome = other.set_vote(name, false).await.map(drop);
+                    if outcome.as_ref().is_err_and(|refusal| refusal.message().contains("is the primary")) {
+                        other.failover("").await.ok();
+                    }
+                    // The settings of the round may need this member, and then it keeps its vote.
+                    (outcome, Some("add another node first"))
+                }
+                Self::Swap if other.status().await.is_ok_and(|status| status.primary == name) => break,
+                Self::Swap => (other.switchover(name).await.map(drop), None),
             };
             let Err(refusal) = outcome else { break };
             if done.is_some_and(|done| refusal.message().contains(done)) {

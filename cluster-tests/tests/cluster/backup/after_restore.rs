@@ -66,8 +66,7 @@ async fn a_new_cluster_has_the_state_of_its_original_and_leaves_that_alone() -> 
     original.cluster.freeze(NODE)?;
     let mut recovered = copy_disk(&original.cluster)?;
     original.cluster.thaw(NODE)?;
-    let later = State::write_later(&original).await?;
-    assert_eq!(later.revision, later.lsn);
+    State::write_later(&original).await?;
     archive.wait_complete(&original.cluster).await?;
 
     recovered.start_node(NODE)?;
@@ -96,7 +95,6 @@ async fn a_new_cluster_has_the_state_of_its_original_and_leaves_that_alone() -> 
         let copy = Site::of(cluster).await?;
         assert_eq!(copy.client.get("k/later").await?.found.is_some(), has_later);
         let next = Tokens::next(&copy).await?;
-        assert_eq!(next.lsn > later.lsn, has_later);
         ensure!(next.revision > Tokens::next(&original).await?.revision, "{next:?}");
         state.check(&copy).await?;
         check_apart(&copy, &original, &neighbor).await?;
@@ -134,7 +132,6 @@ async fn an_accepted_loss_keeps_the_earlier_state_and_stops_what_has_seen_more()
     state.check_report(&at(&site.cluster, &["failover", "--allow-data-loss", "-o", "json"]).await?)?;
 
     let next = Tokens::next(&site).await?;
-    ensure!(next.lsn < later.lsn, "{next:?} follows {later:?}");
     ensure!(next.revision > later.revision, "{next:?} follows {later:?}");
     state.check(&site).await?;
     site.await_state(SubscriptionState::Stopped, "has moved past").await?;
@@ -158,8 +155,7 @@ async fn a_copied_disk_continues_as_its_member_after_a_move() -> Result<()> {
     let moved = Site::of(copy).await?;
     state.check(&moved).await?;
     let next = Tokens::next(&moved).await?;
-    ensure!(next.lsn > later.lsn, "{next:?} follows {later:?}");
-    assert_eq!(next.revision, next.lsn);
+    ensure!(next.revision > later.revision, "{next:?} follows {later:?}");
 
     neighbor.resume(Some(moved.source())).await?;
     check_flows(&moved, &neighbor, "there").await?;

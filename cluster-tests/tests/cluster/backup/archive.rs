@@ -227,7 +227,7 @@ async fn every_node_archives_by_itself() -> Result<()> {
     fill(&cluster, "more", 5).await?;
     archive.wait_complete_on(&cluster, &cluster.names()).await?;
     let (url, restored) = (archive.url(), cluster.dir().join("restored").display().to_string());
-    let restore = ["restore", "--from", &url, "--data-dir", &restored];
+    let restore = ["restore", "--copy", "--from", &url, "--data-dir", &restored];
     let error = understudy(&cluster, &restore).expect_err("no node was chosen").to_string();
     ensure!(error.contains("--archive-of"), "{error}");
     let unknown = understudy(&cluster, &[&restore[..], &["--archive-of", "n9"]].concat());
@@ -240,8 +240,10 @@ async fn every_node_archives_by_itself() -> Result<()> {
     client.set_settings(&[("archive_timeout", "1h")]).await?;
     let late = understudy(&cluster, &["put", "late", "value"])?["position"]["lsn"].as_u64();
     let dir = cluster.dir().join("replacement").display().to_string();
-    let done =
-        understudy(&cluster, &["restore", "--from", &url, "--data-dir", &dir, "--archive-of", "n2", "--replace"])?;
+    let done = understudy(
+        &cluster,
+        &["restore", "--copy", "--from", &url, "--data-dir", &dir, "--archive-of", "n2", "--replace"],
+    )?;
     ensure!(done["complete"] == true && done["end"]["lsn"].as_u64() > late, "{done}, expected {late:?}");
     cluster.finish().await
 }

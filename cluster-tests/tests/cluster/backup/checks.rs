@@ -187,16 +187,18 @@ async fn doctor_fails_while_the_newest_backup_cannot_be_replaced() -> Result<()>
 async fn doctor_fails_while_the_primary_would_miss_a_fence() -> Result<()> {
     let cluster = Cluster::start(&single_node()).await?;
     let archive = Archive::begin(&cluster).await?;
-    eventually("a sign of life", async || newest(archive.dir(), "/fate/").map(drop)).await?;
-    let note = newest(archive.dir(), "/fate/")?;
+    eventually("a sign of life", async || newest(archive.dir(), "/alive/").map(drop)).await?;
+    let note = newest(archive.dir(), "/alive/")?;
 
     // A link to itself cannot be listed, even by root.
-    let lifecycle = note.parent().context("a directory")?;
-    std::fs::rename(lifecycle, lifecycle.with_extension("aside"))?;
-    std::os::unix::fs::symlink(lifecycle, lifecycle)?;
-    at(&cluster, &["config", "set", "verify_interval=1s"]).await?;
-    wait_for_health(&cluster, "the failure", |health| health.failing && health.problem.contains("fate")).await?;
+    let lifecycle = note.parent().context("a directory")?.with_file_name("fate");
+    std::os::unix::fs::symlink(&lifecycle, &lifecycle)?;
+    let fails = |view: &View| Some(view.primary()?.task_problems.iter().any(|it| it.task == "claims"));
+    cluster.wait_for("the failure", WAIT_MAX, |view| fails(view)?.then_some(())).await?;
     refused_at(&cluster, &["doctor"], "").await?;
+
+    std::fs::remove_file(&lifecycle)?;
+    cluster.wait_for("its end", WAIT_MAX, |view| (!fails(view)?).then_some(())).await?;
     cluster.finish().await
 }
 

@@ -69,8 +69,10 @@ async fn a_standby_follows_an_archive_command_over_timelines_and_is_promoted() -
             "{text}"
         );
     }
-    let error =
-        understudy(&["--endpoints", &endpoint, "promote"]).await.expect_err("commits may be missing").to_string();
+    let error = understudy(&["--endpoints", &endpoint, "promote", "--replace"])
+        .await
+        .expect_err("commits may be missing")
+        .to_string();
     ensure!(error.contains(".history") && error.contains("--allow-data-loss"), "{error}");
 
     open_next_timeline(&mut cluster).await?;
@@ -91,7 +93,7 @@ async fn a_standby_follows_an_archive_command_over_timelines_and_is_promoted() -
     fill(&cluster, "three", 1).await?;
     archive_all(&cluster).await?;
     elsewhere.start_node("s")?;
-    understudy(&["--endpoints", &endpoint, "--timeout", "60s", "promote"]).await?;
+    understudy(&["--endpoints", &endpoint, "--timeout", "60s", "promote", "--replace"]).await?;
     let promoted = elsewhere.client("s", WAIT_MAX);
     for key in ["fill-one-0", "fill-two-3", "fill-three-0"] {
         ensure!(promoted.get(key.as_bytes(), v1::Consistency::Linearizable).await?.value.is_some(), "{key} is lost");

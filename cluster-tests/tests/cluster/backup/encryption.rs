@@ -50,7 +50,9 @@ pub async fn restored_keys(url: &str, flags: &[&str]) -> Result<Vec<String>> {
 }
 
 fn check_nothing_is_plain(dir: &Path) -> Result<()> {
-    for (path, _) in files(dir)?.into_iter().filter(|(path, _)| !path.to_string_lossy().contains('#')) {
+    for (path, _) in
+        files(dir)?.into_iter().filter(|(path, _)| !path.to_string_lossy().contains('#') && !path.ends_with(".closed"))
+    {
         // The cluster replaces the record of its last check.
         let Ok(bytes) = fs::read(&path) else { continue };
         let text = String::from_utf8_lossy(&bytes);
@@ -200,7 +202,9 @@ async fn a_new_cluster_restores_at_its_start_and_a_survivor_replays_the_archive(
 
     let mut new = elsewhere(&keys.flags())?;
     let members = format!("s={}", new.peer_address("s"));
-    let flags = ["--auto-join", "--initial-cluster", &members, "--restore-from", &archive.url()].map(str::to_owned);
+    let flags =
+        ["--auto-join", "--initial-cluster", &members, "--restore-from", &archive.url(), "--restore-intent=copy"]
+            .map(str::to_owned);
     new.launch_mut("s").arguments.extend(flags);
     new.exclude("t");
     new.start_node("s")?;

@@ -52,7 +52,7 @@ const CASES: [(Evidence, &str, &str); 13] = [
     (Evidence::UnarchivedWal, "that the new one lacks", "wwww"),
     (Evidence::DamagedNote, UNKNOWN, "wxxx"),
     (Evidence::UnreadableLifecycle, UNKNOWN, "wxxx"),
-    (Evidence::CancelledDemotion, "the demotion was taken back", "wwx-"),
+    (Evidence::CancelledDemotion, "the demotion was taken back", "wwxw"),
     (Evidence::NewerCluster, "the newer cluster 0000000000000abc", "wwxx"),
     (Evidence::HoleInWal, "is missing", "xxxw"),
     (Evidence::UnreadableReceived, "received/ cannot be read", "xxxw"),
@@ -82,13 +82,14 @@ impl Evidence {
                     .note_move(&LivenessNote {
                         archive_url: url + "-moved",
                         has_moved: true,
+                        time_ms: unix_ms(),
                         ..LivenessNote::default()
                     })
                     .await?;
             }
             Self::UnarchivedWal => {
                 let seen = LivenessNote { archive_url: url, written: Lsn::new(1 << 40), ..LivenessNote::default() };
-                repository.note_seen(&repository.lifecycle().await?, &seen).await?;
+                repository.note_seen(&seen).await?;
             }
             Self::DamagedNote => fs::write(notes.join("1.outcome"), "rotten")?,
             Self::UnreadableLifecycle => {

@@ -46,7 +46,7 @@ async fn promote(standby: &Cluster, flags: &[&str]) -> Result<Value> {
 }
 
 async fn check_not_promoted(standby: &Cluster, why: &str) -> Result<()> {
-    let outcome = promote(standby, &[]).await;
+    let outcome = promote(standby, &["--replace"]).await;
     ensure!(outcome.as_ref().is_err_and(|error| error.to_string().contains(why)), "{outcome:?}");
     Ok(())
 }
@@ -155,7 +155,8 @@ async fn a_standby_that_cannot_reach_the_original_repository_promises_nothing() 
     std::fs::rename(archive.dir(), &mirror)?;
 
     let standby = standby_of(&format!("file://{}", mirror.display())).await?;
-    let new = promote(&standby, &[]).await?;
+    ensure!(promote(&standby, &[]).await.is_err(), "only a certain end needs no intent");
+    let new = promote(&standby, &["--replace"]).await?;
     ensure!(new["complete"] == false, "{new}");
     ensure!(new["warnings"].to_string().contains("can still be taken back"), "{new}");
     standby.finish().await?;
@@ -166,7 +167,7 @@ async fn a_standby_that_cannot_reach_the_original_repository_promises_nothing() 
 async fn a_drill_is_only_reported_and_a_replacement_fences_the_site_that_returns() -> Result<()> {
     let (mut cluster, archive) = with_backup(&one_node()).await?;
     let url = archive.url();
-    let (drill, careless, standby) = tokio::try_join!(standby_of(&url), standby_of(&url), standby_of(&url))?;
+    let (drill, standby) = tokio::try_join!(standby_of(&url), standby_of(&url))?;
     at(&cluster, &["config", "set", "backup_keep=90"]).await?;
     at(&cluster, &["put", "second", "value"]).await?;
     at(&cluster, &["backup", "create"]).await?;
@@ -174,12 +175,13 @@ async fn a_drill_is_only_reported_and_a_replacement_fences_the_site_that_returns
     let copy = promote(&drill, &["--no-archive"]).await?;
     ensure!(at(&drill, &["config", "get", "backup_keep"]).await?.trim() == "90");
     drill.finish().await?;
-    let forgotten = promote(&careless, &[]).await?;
-    careless.finish().await?;
-    wait_for_problem(&cluster, "n1", id_of(&forgotten)?).await?;
+    // Releases before 0.7.0 leave this note for a promotion without an intent.
+    let forgotten = "0000000000000abc";
+    shell(&cluster, &format!("cd archive/*/alive/..; mkdir -p fate; touch fate/{forgotten}.promoted"))?;
+    wait_for_problem(&cluster, "n1", forgotten).await?;
     at(&cluster, &["put", "third", "value"]).await?;
     refused_at(&cluster, &["unfence", id_of(&copy)?], "knows no successor").await?;
-    at(&cluster, &["unfence", id_of(&forgotten)?]).await?;
+    at(&cluster, &["unfence", forgotten]).await?;
     cluster.wait_for("no problem", WAIT_MAX, |view| view.answer("n1")?.task_problems.is_empty().then_some(())).await?;
 
     // The repository is lost with the site, and returns with it.
@@ -196,7 +198,8 @@ async fn a_drill_is_only_reported_and_a_replacement_fences_the_site_that_returns
     archive.take_away()?;
     cluster.start_node("n1")?;
     check_fenced(&cluster, "n1", "replaced").await?;
-    at(&cluster, &["unfence", id_of(&new)?]).await?;
+    refused_at(&cluster, &["unfence", id_of(&new)?], "--force").await?;
+    at(&cluster, &["unfence", id_of(&new)?, "--force"]).await?;
     at(&cluster, &["put", "again", "value"]).await?;
     archive.bring_back()?;
     cluster.finish().await
@@ -209,7 +212,8 @@ async fn members_remember_a_recovery_and_pass_it_on_until_one_of_them_lifts_the_
     cluster.kill9_all()?;
     recover(&mut cluster, "n3").await?;
     let new = cluster.client("n3", WAIT_MAX).status().await?.system_id;
-    let second = understudy(&["recover", "--yes", "--data-dir", &cluster.data_dir("n2").to_string_lossy()]).await;
+    let second =
+        understudy(&["recover", "--yes", "--replace", "--data-dir", &cluster.data_dir("n2").to_string_lossy()]).await;
     ensure!(second.as_ref().is_err_and(|error| error.to_string().contains(&new)), "{second:?}");
 
     cluster.start_node("n1")?;
@@ -274,7 +278,14 @@ async fn nobody_takes_old_data_for_the_newest_after_the_archive_has_moved() -> R
     let keys = restored_keys(&archive.url(), &["--to-name", "between"]).await?;
     ensure!(keys == ["first", "meanwhile"], "{keys:?}");
 
-    let mut new = elsewhere(&["--auto-join", "--restore-from", &archive.url(), "--archive-url", &other])?;
+    let mut new = elsewhere(&[
+        "--auto-join",
+        "--restore-from",
+        &archive.url(),
+        "--restore-intent=copy",
+        "--archive-url",
+        &other,
+    ])?;
     let members = format!("s={}", new.peer_address("s"));
     new.launch_mut("s").set_flag("--initial-cluster", &members);
     new.start_node("s")?;
@@ -347,7 +358,7 @@ async fn a_restore_from_a_mirror_says_what_it_lacks_and_fences_only_with_the_pri
     eventually("a whole copy", async || shell(&cluster, "rm -rf mirror; cp -a archive mirror")).await?;
     at(&cluster, &["put", "second", "value"]).await?;
     at(&cluster, &["config", "set", "backup_keep=90"]).await?;
-    let copy_note = "grep -q 'backup_keep\": *90' archive/*/fate/*.seen; cp -a archive/*/fate mirror/*/";
+    let copy_note = "grep -q 'backup_keep\": *90' archive/*/alive/*; cp -a archive/*/alive mirror/*/";
     eventually("a sign of life", async || shell(&cluster, copy_note)).await?;
 
     let mirror = cluster.dir().join("mirror").display().to_string();
@@ -369,12 +380,9 @@ async fn a_cluster_that_never_had_a_shared_archive_is_seen_fenced_and_unfenced()
     let (cluster, archive) = with_backup(&one_node().node("n1", &["--archive-mode", "always"])).await?;
     let wait_for_note =
         async |name: &str| eventually(name, async || shell(&cluster, &format!("ls archive/*/fate/{name}"))).await;
-    wait_for_note("*.seen").await?;
+    eventually("a sign of life", async || shell(&cluster, "ls archive/*/alive/note.json")).await?;
 
-    let forgotten = restore(&archive.url(), &elsewhere(&[])?, &["--archive-of", "n1"]).await?;
-    let warnings = forgotten["warnings"].to_string();
-    let (_, command) = warnings.trim_end_matches(['"', ']']).rsplit_once("run: understudy ").context("a command")?;
-    understudy(&Vec::from_iter(command.split(' '))).await?;
+    let forgotten = restore(&archive.url(), &elsewhere(&[])?, &["--archive-of", "n1", "--replace"]).await?;
     check_fenced(&cluster, "n1", "replaced").await?;
 
     at(&cluster, &["unfence", id_of(&forgotten)?]).await?;
@@ -388,11 +396,10 @@ async fn a_cluster_that_never_had_a_shared_archive_is_seen_fenced_and_unfenced()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_can_be_made_later_and_passes_on_to_the_next_replacement() -> Result<()> {
+async fn a_claim_passes_on_to_the_next_replacement() -> Result<()> {
     let (first, archive) = with_backup(&one_node()).await?;
     let second = standby_of(&archive.url()).await?;
-    let forgotten = promote(&second, &[]).await?;
-    promote(&second, &["--replace"]).await?;
+    let forgotten = promote(&second, &["--replace"]).await?;
     check_fenced(&first, "n1", "replaced").await?;
 
     at(&second, &["backup", "create"]).await?;
@@ -455,7 +462,7 @@ async fn the_certificate_of_a_survivor_tells_empty_servers_from_members() -> Res
     let dir = &cluster.data_dir("n3").display().to_string();
     let ca = &certificates.ca_file().display().to_string();
     let cert = certificates.node_file("n3").display().to_string();
-    let command = ["recover", "--yes", "--data-dir", dir, "--tls-ca", ca, "--tls-cert", &cert];
+    let command = ["recover", "--yes", "--replace", "--data-dir", dir, "--tls-ca", ca, "--tls-cert", &cert];
     let refusal = understudy(&command).await.err().context("it was recovered")?.to_string();
     ensure!(refusal.contains("use that cluster"), "{refusal}");
 

@@ -75,7 +75,8 @@ async fn a_copy_of_the_wal_has_the_latest_commits_after_failovers_and_interrupti
     }
 
     let (from, restored) = (format!("file://{}", to.display()), dir.path().join("restored"));
-    let done = understudy(&cluster, &["restore", "--from", &from, "--data-dir", &restored.to_string_lossy()])?;
+    let done =
+        understudy(&cluster, &["restore", "--copy", "--from", &from, "--data-dir", &restored.to_string_lossy()])?;
     ensure!(done["end"]["lsn"].as_u64() == Some(last), "restored up to {done}, the last commit is at {last}");
     Ok(())
 }
@@ -129,7 +130,8 @@ async fn a_copy_with_a_slot_begins_at_it_and_confirms_it_over_a_failover() -> Re
     refuses("keys", 1, "slot keys is lost").await?;
 
     let (from, restored) = (format!("file://{}", to.display()), dir.path().join("restored"));
-    let done = understudy(&cluster, &["restore", "--from", &from, "--data-dir", &restored.to_string_lossy()])?;
+    let done =
+        understudy(&cluster, &["restore", "--copy", "--from", &from, "--data-dir", &restored.to_string_lossy()])?;
     ensure!(done["slots"] == json!(["copy", "keys"]) && done["subscriptions"] == json!([]), "{done}");
     Ok(())
 }

@@ -101,8 +101,10 @@ async fn a_standby_follows_an_archive_and_becomes_a_cluster_when_the_old_one_is_
     elsewhere.wait_for("s to miss the archive", WAIT_MAX, is_away).await?;
     wait_position(&elsewhere, reached).await?;
     ensure!(has(&standby, "fill-two-4").await?, "the standby lacks commits");
-    let error =
-        understudy(&["--endpoints", &endpoint, "promote"]).await.expect_err("commits may be missing").to_string();
+    let error = understudy(&["--endpoints", &endpoint, "promote", "--replace"])
+        .await
+        .expect_err("commits may be missing")
+        .to_string();
     ensure!(error.contains("does not exist") && error.contains("--allow-data-loss"), "{error}");
     archive.bring_back()?;
     fill(&cluster, "three", 5).await?;
@@ -113,7 +115,7 @@ async fn a_standby_follows_an_archive_and_becomes_a_cluster_when_the_old_one_is_
     }
 
     // The promotion replays what is archived.
-    let promoted = understudy(&["--endpoints", &endpoint, "-o", "json", "promote"]).await?;
+    let promoted = understudy(&["--endpoints", &endpoint, "-o", "json", "promote", "--replace"]).await?;
     let promoted: serde_json::Value = serde_json::from_str(&promoted)?;
     ensure!(promoted["old_system_id"] == old_system_id.as_str() && promoted["problem"] == "", "{promoted}");
     ensure!(standby.get(b"fill-three-4", v1::Consistency::Linearizable).await?.value.is_some(), "a commit is lost");
@@ -171,7 +173,7 @@ async fn a_paused_restore_is_looked_at_and_continued_until_it_is_promoted() -> R
     }
     elsewhere.start_node("s")?;
     let endpoint = elsewhere.address("s").to_owned();
-    let text = understudy(&["--endpoints", &endpoint, "--timeout", "60s", "promote"]).await?;
+    let text = understudy(&["--endpoints", &endpoint, "--timeout", "60s", "promote", "--replace"]).await?;
     ensure!(text.contains("s is the primary of the new cluster") && text.contains("--join"), "{text}");
     client.commit(put_request(random_request_id(), b"new", b"value")).await?;
     elsewhere.finish().await?;
@@ -193,7 +195,8 @@ async fn a_standby_whose_archive_is_lost_is_promoted_with_the_consent_of_an_oper
     elsewhere.start_node("s")?;
     wait_position(&elsewhere, reached).await?;
     archive.take_away()?;
-    let text = understudy(&["--endpoints", elsewhere.address("s"), "promote", "--allow-data-loss"]).await?;
+    let text =
+        understudy(&["--endpoints", elsewhere.address("s"), "promote", "--replace", "--allow-data-loss"]).await?;
     ensure!(text.contains("the archive may contain later commits"), "{text}");
     ensure!(has(&elsewhere.client("s", ANSWER_TIMEOUT), "fill-one-0").await?, "a commit is lost");
     elsewhere.finish().await?;

@@ -22,6 +22,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{mpsc, watch};
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::restore::{Request, RestoreProgress, Target, TargetAction, restore, time_text};
+use understudy_rules::succession::Intent;
 use understudy_store::{RocksConfig, RocksStore, Store};
 use understudy_testkit::random::Random;
 use understudy_types::{Lsn, Position, RequestId};
@@ -163,7 +164,7 @@ impl Lost {
 
     async fn restore(&self, target: &Target) -> Result<Vec<Read>> {
         let (url, target) = (self.archive.url(), target.clone());
-        let request = Request { target, ..Request::everything(url) };
+        let request = Request { target, intent: Some(Intent::Copy), ..Request::everything(url) };
         let dir = tempfile::tempdir()?;
         let restored =
             restore(&request, TargetAction::Promote, dir.path(), &watch::Sender::new(RestoreProgress::default())).await;
@@ -230,7 +231,15 @@ impl Lost {
         let mut cluster = Cluster::prepare(&options)?;
         let restore_into = |data_dir: &Path| {
             let mut command = Command::new(server_binary()?);
-            command.args(["restore", "--from", &self.archive.url(), "--to-time", &time_text(time_us), "--data-dir"]);
+            command.args([
+                "restore",
+                "--copy",
+                "--from",
+                &self.archive.url(),
+                "--to-time",
+                &time_text(time_us),
+                "--data-dir",
+            ]);
             run(command.arg(data_dir))
         };
         let printed = restore_into(cluster.data_dir("a"))?;

@@ -108,7 +108,7 @@ async fn copies_of_a_cluster_have_its_newest_users() -> Result<()> {
     eventually("the problem to be reported", is_reported).await?;
     cluster.kill9("a")?;
     archive.bring_back()?;
-    let said = understudy(&["recover", "--data-dir", &text(&data_dir), "--yes"]).await?;
+    let said = understudy(&["recover", "--data-dir", &text(&data_dir), "--yes", "--copy"]).await?;
     ensure!(said.contains("access control is on"), "{said}");
     cluster.start_node("a")?;
     eventually("the recovered cluster to admit root", async || read(&a, "root").await).await?;
@@ -134,9 +134,10 @@ async fn a_promotion_without_the_newest_users_keeps_the_archived_commits() -> Re
     run(a, "", &["put", "key", "value"]).await?;
     archive.wait_complete(&cluster).await?;
     regain(standby.data_dir("s"), "local").await?;
-    let refusal = run(&s, "local", &["promote"]).await.err().context("a promotion without the users")?.to_string();
+    let refusal =
+        run(&s, "local", &["promote", "--replace"]).await.err().context("a promotion without the users")?.to_string();
     ensure!(refusal.contains("with older users"), "{refusal}");
-    let said = run(&s, "local", &["promote", "--allow-data-loss"]).await?;
+    let said = run(&s, "local", &["promote", "--replace", "--allow-data-loss"]).await?;
     ensure!(said.contains("the users may be outdated"), "{said}");
     read(&s, "local").await
 }

@@ -37,12 +37,15 @@ async fn a_reverted_server_is_refused_by_its_repository_and_continues_in_a_new_o
         (&["backup", "create"][..], "holds another history"),
         (&["backup", "expire", "--keep", "1"], "holds another history"),
         (&["backup", "expire", "--keep", "1", "--from", &url], "abandoned history"),
-        (&["restore", "--from", &url, "--data-dir", &restored], "--timeline 2"),
+        (&["restore", "--copy", "--from", &url, "--data-dir", &restored], "--timeline 2"),
     ] {
         let refusal = understudy(&cluster, command).err().with_context(|| format!("{command:?} succeeded"))?;
         ensure!(refusal.to_string().contains(reason), "{refusal}");
     }
-    understudy(&cluster, &["restore", "--from", &url, "--data-dir", &format!("{restored}-old"), "--timeline", "2"])?;
+    understudy(
+        &cluster,
+        &["restore", "--copy", "--from", &url, "--data-dir", &format!("{restored}-old"), "--timeline", "2"],
+    )?;
 
     let new = cluster.dir().join("new");
     std::fs::create_dir(&new)?;
@@ -53,7 +56,7 @@ async fn a_reverted_server_is_refused_by_its_repository_and_continues_in_a_new_o
     archive.wait_complete(&cluster).await?;
     let is_well = |view: &View| view.primary()?.task_problems.is_empty().then_some(());
     cluster.wait_for("the problem to end", WAIT_MAX, is_well).await?;
-    let done = understudy(&cluster, &["restore", "--from", &new, "--data-dir", &restored])?;
+    let done = understudy(&cluster, &["restore", "--copy", "--from", &new, "--data-dir", &restored])?;
     ensure!(done["end"]["lsn"].as_u64() >= last, "restored up to {done}, expected {last:?}");
     cluster.finish().await
 }

@@ -17,7 +17,7 @@ async fn an_undo_splits_a_transaction_only_if_the_user_chooses_that() -> Result<
         let line = format!("--endpoints {} --timeout 60s {line}", cluster.address("n1"));
         understudy(&line.split(' ').collect::<Vec<_>>()).await
     };
-    let accounts = async || anyhow::Ok([run("get a").await?, run("get b").await?, run("get c").await?].concat());
+    let accounts = async || anyhow::Ok([run("get a").await?, run("get b").await?, run("get c").await?]);
     let commit = async |line: &str| {
         let said = run(line).await?;
         said.split_whitespace().find(|word| word.contains('@')).map(str::to_owned).context("no position is printed")
@@ -30,17 +30,17 @@ async fn an_undo_splits_a_transaction_only_if_the_user_chooses_that() -> Result<
     ensure!(format!("{refusal:#}").contains("--split-commits"), "{refusal:#}");
     run(&format!("undo {mistake}")).await?;
     run(&format!("undo {mistake} --whole-commits --apply")).await?;
-    assert_eq!(accounts().await?, "70\n120\n110\n");
+    assert_eq!(accounts().await?, ["70", "120", "110"]);
 
     // No key is kept once the later commit is taken back, and a key that is not selected is the user's choice.
     run(&format!("undo {later} --apply")).await?;
     run(&format!("undo {mistake} --key a --apply")).await?;
-    assert_eq!(accounts().await?, "100\n130\n100\n");
+    assert_eq!(accounts().await?, ["100", "130", "100"]);
 
     let mistake = commit("txn incr a -30 incr b 30").await?;
     run("put b 0").await?;
     run(&format!("undo {mistake} --split-commits --apply")).await?;
-    assert_eq!(accounts().await?, "100\n0\n100\n");
+    assert_eq!(accounts().await?, ["100", "0", "100"]);
     cluster.finish().await
 }
 

@@ -124,7 +124,7 @@ async fn setup_says_that_a_cluster_stays_open_if_it_cannot_be_trusted() -> Resul
     let compose = compose.adding("secure.yaml", &[])?;
     compose.compose(&["up", "-d", "a", "b", "c"])?;
     let stays_open =
-        |why: &str| ensure_refused(job(&compose, &["setup"]), &format!("OPEN to everybody who can connect: {why}"));
+        |why: &str| ensure_refused(job(&compose, &["setup"]), &format!("still off, so only the admin gets in: {why}"));
     let set_hosts = |rules: &str| {
         let line = format!("echo '{rules}' | understudy access set-hosts -");
         job(&compose, &["--entrypoint", "sh", "admin", "-c", &line])

@@ -119,7 +119,9 @@ async fn the_examples_for_daily_tasks_work() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_examples_for_apply_work() -> Result<()> {
-    let output = run_on_cluster(&blocks(&page("operate/apply")?, None).concat()).await?;
+    let start = format!("export UNDERSTUDY_ALLOW_OPEN_PEER_PORT=true\n{}{SETTLE}", lines_under(START)?);
+    let lines = with_free_ports(&(start + &blocks(&page("operate/apply")?, None).concat()))?;
+    let output = run_lines(&lines, tempfile::tempdir()?.path(), Vec::new()).await?;
     ensure!(output.ends_with("turn access control on\nno changes\n"), "{output}");
     Ok(())
 }
@@ -164,10 +166,28 @@ async fn the_examples_for_members_work() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn the_examples_for_two_machines_work() -> Result<()> {
-    let lines = with_free_ports(&blocks(&page("operate/two-machines")?, None).concat())?;
-    let output = run_lines(&lines, tempfile::tempdir()?.path(), Vec::new()).await?;
-    ensure!(output.matches("hello").count() == 2 && output.contains("non-voter"), "{output}");
+    let text = page("operate/two-machines")?;
+    let examples = blocks(&text, None);
+    ensure!(examples[1..].iter().all(|example| example.lines().count() <= 4), "each task has at most four commands");
+
+    let python = tool("Python with gRPC", "UNDERSTUDY_PYTHON")?;
+    let application = workspace().join("cluster-tests/tests/cluster/manual/spare_application.py");
+    let mut lines = String::new();
+    for (step, example) in examples.iter().enumerate() {
+        lines += example;
+        if step == 0 {
+            lines += &format!("mkfifo in out\n{} {} <in >out &\n", python.display(), application.display());
+            lines += "exec 8>in 9<out\n";
+        }
+        lines += &format!("echo {step} >&8\nread -r key <&9\necho \"delivered $key\"\n");
+    }
+    lines += "understudy get greeting\nunderstudy members list\n";
+
+    let output = run_lines(&with_free_ports(&lines)?, tempfile::tempdir()?.path(), Vec::new()).await?;
+    let steps = ["delivered step/0", "a is the spare", "delivered step/1", "delivered step/2", "delivered step/3"];
+    check_printed(&output, &[&steps[..], &["hello", "never"]].concat())?;
     Ok(())
 }
 

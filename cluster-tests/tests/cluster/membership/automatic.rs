@@ -76,7 +76,7 @@ async fn a_cluster_with_a_witness_is_restored_once_and_heals() -> Result<()> {
     run(&original, &["backup", "create"]).await?;
     archive.wait_complete(&original).await?;
 
-    let options = automatic(&["--restore-from", &archive.url(), "--archive-url", ""]);
+    let options = automatic(&["--restore-from", &archive.url(), "--restore-intent=copy"]);
     let mut cluster = Cluster::start(&options.sync("ANY 1 (*)", "required").node("n1", &["--witness"])).await?;
     let found = run(&cluster, &["get", "old"]).await?;
     ensure!(found.contains("from the backup"), "{found}");

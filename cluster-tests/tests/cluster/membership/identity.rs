@@ -91,7 +91,7 @@ async fn start_two_sites() -> Result<(Cluster, Archive, Cluster)> {
 async fn restore_elsewhere(archive: &Archive) -> Result<Cluster> {
     let restored = elsewhere(&[])?;
     let dir = restored.data_dir("s").display().to_string();
-    understudy(&["restore", "--from", &archive.url(), "--data-dir", &dir]).await?;
+    understudy(&["restore", "--from", &archive.url(), "--data-dir", &dir, "--copy"]).await?;
     Ok(restored)
 }
 
@@ -112,7 +112,7 @@ async fn standby_of_is_refused_on_a_directory_that_never_followed_that_cluster()
     let restored = restore_elsewhere(&archive).await?;
     ensure_never_followed(&restored, "s", ["--standby-of", &archive.url()]).await?;
 
-    run_at(&second, "s", &["promote"]).await?;
+    run_at(&second, "s", &["promote", "--replace"]).await?;
     second.kill9("s")?;
     ensure_never_followed(&second, "s", ["--system-id", "0123456789abcdef"]).await?;
 
@@ -179,10 +179,10 @@ async fn a_standby_of_a_replaced_cluster_says_so_and_needs_consent_for_its_promo
     archive.wait_complete(&restored).await?;
     let system_id = restored.client("s", WAIT_MAX).status().await?.system_id;
 
-    let refusal = run_at(&second, "s", &["promote"]).await.err().context("it was promoted")?.to_string();
+    let refusal = run_at(&second, "s", &["promote", "--replace"]).await.err().context("it was promoted")?.to_string();
     ensure!(refusal.contains(&format!("--system-id {system_id}")), "{refusal}");
     wait_reported(&second, "s", &system_id).await?;
-    let promoted = run_at(&second, "s", &["promote", "--allow-data-loss"]).await?;
+    let promoted = run_at(&second, "s", &["promote", "--replace", "--allow-data-loss"]).await?;
     ensure!(promoted.contains(&system_id), "{promoted}");
     tokio::try_join!(first.finish(), second.finish(), restored.finish()).map(drop)
 }

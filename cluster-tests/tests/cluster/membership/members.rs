@@ -246,7 +246,7 @@ async fn a_survivor_with_data_of_an_abandoned_timeline_becomes_a_new_cluster() -
 /// Makes a new cluster of the survivor, and starts it.
 pub async fn recover(cluster: &mut Cluster, survivor: &str) -> Result<()> {
     let data_dir = cluster.data_dir(survivor).display().to_string();
-    println!("{}", understudy(&["recover", "--data-dir", &data_dir, "--yes"]).await?);
+    println!("{}", understudy(&["recover", "--data-dir", &data_dir, "--yes", "--replace"]).await?);
     let arguments = &mut cluster.launch_mut(survivor).arguments;
     let initial = arguments.iter().position(|argument| argument == "--initial-cluster").context("the flag")?;
     arguments.drain(initial..initial + 2);
@@ -276,7 +276,7 @@ async fn a_survivor_gets_the_commits_that_only_the_archive_has() -> Result<()> {
         cluster.kill9(&name)?;
     }
     let data_dir = cluster.data_dir(&survivor).display().to_string();
-    let consequences = understudy(&["recover", "--data-dir", &data_dir]).await?;
+    let consequences = understudy(&["recover", "--data-dir", &data_dir, "--replace"]).await?;
     ensure!(consequences.contains("The archive continues up to"), "{consequences}");
     ensure!(!consequences.contains("has every acknowledged commit"), "{consequences}");
     recover(&mut cluster, &survivor).await?;
@@ -308,13 +308,13 @@ async fn one_survivor_becomes_a_new_cluster() -> Result<()> {
     let end = cluster.client(&survivor, WAIT_MAX).replication().await?.end_lsn;
     cluster.kill9(&survivor)?;
     let data_dir = cluster.data_dir(&survivor).display().to_string();
-    let consequences = understudy(&["recover", "--data-dir", &data_dir]).await?;
+    let consequences = understudy(&["recover", "--data-dir", &data_dir, "--replace"]).await?;
     // Even the last primary cannot know that the others did not go on.
     ensure!(consequences.contains("have are lost permanently"), "{consequences}");
     ensure!(consequences.contains(&format!("reaches up to {}, written at 20", Lsn::new(end))), "{consequences}");
     // The server had found a bad block, which is not part of what is read here.
     std::fs::write(cluster.data_dir(&survivor).join("damage-found"), "a bad block\n")?;
-    let consequences = understudy(&["recover", "--data-dir", &data_dir]).await?;
+    let consequences = understudy(&["recover", "--data-dir", &data_dir, "--replace"]).await?;
     ensure!(consequences.contains("parts of it may be unreadable: a bad block"), "{consequences}");
     recover(&mut cluster, &survivor).await?;
     ensure!(understudy(&["--endpoints", &endpoint, "get", "kept"]).await?.trim() == "value", "the data is gone");

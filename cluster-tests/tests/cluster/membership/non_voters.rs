@@ -10,31 +10,31 @@ use understudy_api::v1::Consistency;
 use super::members::{at, refused_at};
 use crate::backup::recovery::understudy;
 
-fn sole_voter() -> Options {
+pub(super) fn sole_voter() -> Options {
     Options { names: vec!["a".to_owned()], ..Options::default() }
 }
 
 /// The primary a, and its spare b.
-async fn two_machines() -> Result<Cluster> {
+pub(super) async fn two_machines() -> Result<Cluster> {
     let mut cluster = Cluster::start(&sole_voter().non_voter("b")).await?;
     cluster.start_node("b")?;
     cluster.wait_settled().await?;
     Ok(cluster)
 }
 
-async fn put(cluster: &Cluster, primary: &str, key: &str) -> Result<()> {
+pub(super) async fn put(cluster: &Cluster, primary: &str, key: &str) -> Result<()> {
     let request = put_request(random_request_id(), key.as_bytes(), b"1");
     let client = cluster.client(primary, WAIT_MAX);
     wait::eventually("a commit", async || Ok(client.commit(request.clone()).await.map(drop)?)).await
 }
 
-async fn wait_for_key(cluster: &Cluster, name: &str, key: &str, consistency: Consistency) -> Result<()> {
+pub(super) async fn wait_for_key(cluster: &Cluster, name: &str, key: &str, consistency: Consistency) -> Result<()> {
     let client = cluster.client(name, WAIT_MAX).forwarded();
     let has_key = async || client.get(key.as_bytes(), consistency).await?.value.map(drop).context("no such key");
     wait::eventually(&format!("{key} on {name}"), has_key).await
 }
 
-async fn recover(cluster: &mut Cluster, spare: &str) -> Result<()> {
+pub(super) async fn recover(cluster: &mut Cluster, spare: &str) -> Result<()> {
     cluster.stop_node(spare).await?;
     understudy(&["recover", "--data-dir", &cluster.data_dir(spare).display().to_string(), "--replace", "--yes"])
         .await?;

@@ -451,7 +451,7 @@ async fn a_used_http_port_prevents_the_start_and_an_unusable_collector_does_not(
     let options = Options { names: vec!["n1".to_owned()], binary: Some(binary), ..Options::default() };
     let other = Cluster::start(&options).await?;
     let log = other.log("n1");
-    assert!(log.lines().any(|line| line.contains("WARN") && line.contains("no address")), "{log}");
+    assert!(log.lines().any(|line| line.contains("WARN") && line.contains("it is not a URL")), "{log}");
     for endpoint in ["https://127.0.0.1:1", "no address", &format!("http://{address}")] {
         let mut put = tokio::process::Command::new(cluster_tests::process::server_binary()?);
         put.args(["put", "k", "v", "--endpoints", other.address("n1")]).env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint);

@@ -252,6 +252,7 @@ fn other_calls() -> Vec<Row> {
         row("Cluster/AddMember", ADMIN, named("no address")),
         row("Cluster/RemoveMember", ADMIN, named("absent")),
         row("Members/Admit", ADMIN, named("no name")),
+        row("Members/SetVote", ADMIN, named("absent")),
         row("Cluster/ReplaceMember", ADMIN, named("absent")),
         row(
             "Cluster/SetMemberAddress",

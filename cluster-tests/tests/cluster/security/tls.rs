@@ -22,6 +22,7 @@ use understudy_api::v1::backup_client::BackupClient;
 use understudy_api::{internal, v1};
 use understudy_net::Tuning;
 use understudy_net::tls::TlsMode;
+use understudy_types::ClusterVersion;
 use understudy_types::NodeId;
 
 use crate::backup::recovery::understudy;
@@ -80,9 +81,17 @@ async fn speak_for(channel: &Channel, node: u64) -> Vec<(&'static str, Option<St
     let message = internal::RaftMessage { source_node_id: node, ..Default::default() };
     let proposal = internal::ProposeRequest { source_node_id: node, ..Default::default() };
     let join = internal::JoinRequest { node_id: node, ..Default::default() };
-    let wal = internal::from_standby::Message::Start(internal::Start { node_id: node, ..Default::default() });
+    let wal = internal::from_standby::Message::Start(internal::Start {
+        node_id: node,
+        restores_zeros: true,
+        ..Default::default()
+    });
     let wal = stream::iter([internal::FromStandby { message: Some(wal) }]);
-    let seed = internal::from_seeded::Message::Start(internal::SeedStart { node_id: node, ..Default::default() });
+    let seed = internal::from_seeded::Message::Start(internal::SeedStart {
+        node_id: node,
+        newest_version: ClusterVersion::NEWEST.get(),
+        ..Default::default()
+    });
     let seed = stream::iter([internal::FromSeeded { message: Some(seed) }]);
     let heartbeat = internal::mesh_message::Kind::Beat(internal::Beat { node_id: node, ..Default::default() });
     let heartbeats = stream::iter([internal::MeshMessage { kind: Some(heartbeat) }]);

@@ -206,7 +206,7 @@ async fn a_single_node_moves_nothing_and_names_a_way_out_that_works() -> Result<
         ensure!(dump.contains("precious"), "{dump}");
     }
 
-    understudy(&["recover", "--yes", "--data-dir", &dir.display().to_string()]).await?;
+    understudy(&["recover", "--replace", "--yes", "--data-dir", &dir.display().to_string()]).await?;
     cluster.start_node("n1")?;
     assert_eq!(at(&cluster, &["get", "precious", "--timeout", "60s"]).await?.trim(), "1");
     cluster.finish().await

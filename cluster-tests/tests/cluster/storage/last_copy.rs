@@ -68,7 +68,7 @@ async fn salvage(dir: &Path) -> Result<(usize, Option<String>)> {
 }
 
 async fn recover(dir: &Path, flags: &[&str]) -> Result<String> {
-    understudy(&[&["recover", "--data-dir", &dir.display().to_string()], flags].concat()).await
+    understudy(&[&["recover", "--replace", "--data-dir", &dir.display().to_string()], flags].concat()).await
 }
 
 async fn ensure_all_values(cluster: &mut Cluster) -> Result<()> {

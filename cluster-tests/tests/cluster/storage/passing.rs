@@ -56,8 +56,8 @@ async fn a_wal_that_returns_after_its_replacement_does_not_count() -> Result<()>
     fs::remove_dir_all(&wal)?;
     fs::rename(&disk, &wal)?;
     let dir = cluster.data_dir("n2").display().to_string();
-    for command in [["recover", "--yes"], ["dump", "--salvage"]] {
-        let said = understudy(&[&command[..], &["--data-dir", &dir]].concat()).await;
+    for command in [&["recover", "--yes", "--replace"][..], &["dump", "--salvage"]] {
+        let said = understudy(&[command, &["--data-dir", &dir]].concat()).await;
         ensure!(said.as_ref().is_err_and(|error| error.to_string().contains("below the mount point")), "{said:?}");
     }
 

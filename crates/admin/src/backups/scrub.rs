@@ -206,9 +206,6 @@ impl ScrubTask {
             repository.check_key().await?;
         }
 
-        // The primary would miss a fence in a directory that it cannot list.
-        repository.lifecycle().await?;
-
         let listed = (repository.manifest_names().await?, repository.notes().await?);
         if is_quiet && self.last.as_ref().is_some_and(|last| last.listed == listed) {
             return Ok(());

@@ -75,7 +75,9 @@ fn check_answer(
                 "its data directory is not empty: check the address, or start it with a new one; {KEEP_OLD_DIRECTORY}"
             )
         }
-        () if kind_of(answer) != member.kind => format!("{name} is {}: start it {}", member.kind, member.kind.flags()),
+        () if kind_of(answer).has_data() != member.kind.has_data() => {
+            format!("{name} is {}: start it {}", member.kind, member.kind.flags())
+        }
         () if ClusterVersion::new(answer.newest_version) < cluster.version => format!(
             "its binary supports cluster versions up to {}, but the cluster has version {}: start a newer binary",
             ClusterVersion::new(answer.newest_version),

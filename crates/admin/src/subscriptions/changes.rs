@@ -243,9 +243,9 @@ impl Subscriptions {
         }
         if let Some(connection) = connection.as_ref().filter(|_| present.state != SubscriptionState::Restored) {
             let client = source::connect(connection, &self.node.config).await?;
-            let (found, _) =
+            let (found, listed) =
                 change.identify(&client, connection).await.map_err(|why| change.refused("resumed", &why))?;
-            if found != present.source {
+            if found != present.source && !listed.continues.contains(&present.source.to_string()) {
                 let why = format!(
                     "its source is cluster {}, but these endpoints belong to cluster {found}; to follow a restored \
                      source, use `subscription resync --from`",

@@ -1,26 +1,31 @@
 //! What has become of a cluster, for all who use its repository (INV-REPLACED).
 //!
 //! ```text
-//! fate/41.seen              the last liveness note of the primary, or where the archive has moved
 //! fate/17.demoted           demotion 17 has begun
 //! fate/17.ended             its last position, which is archived
 //! fate/17.outcome           a standby was promoted, or the demotion was taken back: whoever creates this object decides
 //! fate/SYSTEM_ID.answered   the primary has read the claim of that cluster, and refuses writes
 //! fate/SYSTEM_ID.final      its last position, which is archived
 //! fate/SYSTEM_ID.KIND       that cluster was made from this one; with `replaces`, this is its claim
+//! alive/note.json           the last liveness note of the primary, or where the archive has moved
 //! ```
 //!
-//! Of the last kind only the name counts, so one listing tells a primary whether it is fenced, and no damage hides that.
+//! The name of a claim counts, so one listing tells a primary whether it is fenced, and no damage hides that. Its content names
+//! the member that `recover` has used, if any.
+//!
+//! No name in `fate/` is ever removed, because a versioned bucket keeps a marker for each, which every later listing must pass.
+//! Releases before 0.7.0 have kept their liveness notes there, as `41.seen`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use understudy_rules::lifecycle::{Predecessor, Successor, SuccessorKind, Successors};
 use understudy_rules::settings::Settings;
-use understudy_types::{Lsn, Position, RepositoryUrl, SystemId, quoted};
+use understudy_types::{Lsn, NodeId, Position, RepositoryUrl, SystemId, quoted};
 
 use super::manifest::{seal, unseal};
 use super::{Encryption, Repository, RepositoryError};
@@ -33,6 +38,7 @@ pub const SEEN_INTERVAL: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 const FORMAT_VERSION: u32 = 1;
+const LIVENESS_NOTE: &str = "alive/note.json";
 const SEEN: &str = "seen";
 const DEMOTED: &str = "demoted";
 const ENDED: &str = "ended";
@@ -68,7 +74,8 @@ pub struct LifecycleNotes {
     /// The claims whose end is recorded, and the last such demotion.
     pub ended: BTreeSet<EndReason>,
     decided: Option<u64>,
-    seen: BTreeSet<u64>,
+    /// The number of the last liveness note of a release before 0.7.0.
+    seen: Option<u64>,
 }
 
 impl LifecycleNotes {
@@ -132,7 +139,7 @@ impl Repository {
             let Some((subject, kind)) = object.name.split_once('.') else { continue };
             let number = subject.parse::<u64>().ok();
             match kind {
-                SEEN => lifecycle.seen.extend(number),
+                SEEN => lifecycle.seen = lifecycle.seen.max(number),
                 DEMOTED => lifecycle.demotion = lifecycle.demotion.max(number),
                 ENDED => last_ended = last_ended.max(number),
                 FINAL => lifecycle.ended.extend(subject.parse().map(EndReason::Claim)),
@@ -162,7 +169,22 @@ impl Repository {
         system_id: SystemId,
         successor_kind: SuccessorKind,
     ) -> Result<(), RepositoryError> {
-        self.create_note(&format!("{system_id}.{}", successor_kind.as_str()), ()).await
+        self.note_successor_of(system_id, successor_kind, None).await
+    }
+
+    /// `survivor` is the member from which `recover` makes the successor.
+    pub async fn note_successor_of(
+        &self,
+        system_id: SystemId,
+        successor_kind: SuccessorKind,
+        survivor: Option<NodeId>,
+    ) -> Result<(), RepositoryError> {
+        self.create_note(&format!("{system_id}.{}", successor_kind.as_str()), survivor).await
+    }
+
+    /// The member from which `recover` makes the cluster with this claim.
+    pub async fn survivor_of(&self, claimant: SystemId) -> Result<Option<NodeId>, RepositoryError> {
+        Ok(self.read_note(&format!("{claimant}.{}", SuccessorKind::Replaces.as_str())).await?.flatten())
     }
 
     /// The last cluster in the chain of replacements that begins with `first`, and its own successors.
@@ -233,21 +255,19 @@ impl Repository {
         )
     }
 
-    /// `None` also if a newer liveness note has replaced the listed one.
     pub async fn last_seen(&self, lifecycle: &LifecycleNotes) -> Result<Option<LivenessNote>, RepositoryError> {
-        let Some(number) = lifecycle.seen.last() else { return Ok(None) };
-        self.read_note(&format!("{number}.{SEEN}")).await
+        let present: Option<LivenessNote> = self.read_at(&self.path(LIVENESS_NOTE)).await?;
+        let Some(number) = lifecycle.seen else { return Ok(present) };
+
+        // During an upgrade, the primaries of both releases take turns.
+        match self.read_note::<LivenessNote>(&format!("{number}.{SEEN}")).await {
+            Ok(earlier) => Ok(earlier.into_iter().chain(present).max_by_key(|note| note.time_ms)),
+            Err(error) => present.map(Some).ok_or(error),
+        }
     }
 
-    /// Keeps the previous liveness note for those who have just listed it. The removal comes first, so that a repository which
-    /// refuses removals does not grow.
-    pub async fn note_seen(&self, listed: &LifecycleNotes, seen: &LivenessNote) -> Result<(), RepositoryError> {
-        let mut older = listed.seen.clone();
-        let next = older.pop_last().map_or(1, |last| last.saturating_add(1));
-        for number in older {
-            self.store.remove(&self.lifecycle_path(&format!("{number}.{SEEN}"))).await?;
-        }
-        self.create_note(&format!("{next}.{SEEN}"), seen).await
+    pub async fn note_seen(&self, seen: &LivenessNote) -> Result<(), RepositoryError> {
+        self.store.replace(&self.path(LIVENESS_NOTE), self.sealed(seen).await?).await
     }
 
     /// A cluster moves its archive only while it is not demoted, so an open demotion was taken back by force.
@@ -256,7 +276,7 @@ impl Repository {
         if let Some(demotion) = lifecycle.open_demotion() {
             self.decide(demotion, Outcome::Cancelled { time_ms: moved.time_ms }).await?;
         }
-        self.note_seen(&lifecycle, moved).await
+        self.note_seen(moved).await
     }
 
     pub async fn note_begun(&self, ending: EndReason) -> Result<(), RepositoryError> {
@@ -297,19 +317,25 @@ impl Repository {
     }
 
     async fn create_note(&self, name: &str, note: impl Serialize) -> Result<(), RepositoryError> {
+        self.store.create(&self.lifecycle_path(name), self.sealed(note).await?).await.map(drop)
+    }
+
+    /// The content with which `note` can be stored.
+    async fn sealed(&self, note: impl Serialize) -> Result<Bytes, RepositoryError> {
         // Nobody would read a note below a missing mount, and it would bring back a cluster that was deleted.
         if !self.shows_first_history().await && !self.store.has_cluster_in(&self.system_id.to_string()).await? {
             return Err(RepositoryError::Missing { object: self.store.url_of(&self.system_id.to_string()) });
         }
-
-        let text = seal(&Stored { format_version: FORMAT_VERSION, note });
-        self.store.create(&self.lifecycle_path(name), text.into()).await.map(drop)
+        Ok(seal(&Stored { format_version: FORMAT_VERSION, note }).into())
     }
 
     async fn read_note<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, RepositoryError> {
-        let path = self.lifecycle_path(name);
-        let Some(stored) = self.store.read(&path).await? else { return Ok(None) };
-        let damaged = |reason| RepositoryError::Damaged { object: self.store.url_of(&path), reason };
+        self.read_at(&self.lifecycle_path(name)).await
+    }
+
+    async fn read_at<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, RepositoryError> {
+        let Some(stored) = self.store.read(path).await? else { return Ok(None) };
+        let damaged = |reason| RepositoryError::Damaged { object: self.store.url_of(path), reason };
         unseal(&stored, FORMAT_VERSION).map(|Stored { note, .. }| Some(note)).map_err(damaged)
     }
 
@@ -344,7 +370,8 @@ pub async fn announce(
     let mut outcome = Ok(());
     for url in predecessor.repositories.iter().rev() {
         let repository = open(predecessor, url, key_file)?;
-        outcome = repository.impatiently(repository.note_successor(successor, successor_kind)).await;
+        let noting = repository.note_successor_of(successor, successor_kind, predecessor.survivor);
+        outcome = repository.impatiently(noting).await;
     }
     outcome
 }
@@ -424,7 +451,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(dir.path().join(format!("{old}/wal"))).unwrap();
         let repositories = vec![format!("file://{}", dir.path().display())];
-        let mut predecessor = Predecessor { system_id: old, successor_kind: None, repositories, is_encrypted: false };
+        let mut predecessor =
+            Predecessor { system_id: old, survivor: None, successor_kind: None, repositories, is_encrypted: false };
 
         for (cluster, successor_kind, expected) in [
             (own, SuccessorKind::Replaces, vec![]),
@@ -451,26 +479,37 @@ mod tests {
 
         for (has_moved, expected) in [(false, Some(7)), (true, None)] {
             let last = first.of_other(SystemId::new(4));
-            last.note_seen(
-                &last.lifecycle().await.unwrap(),
-                &LivenessNote { time_ms: 7, has_moved, ..LivenessNote::default() },
-            )
-            .await
-            .unwrap();
+            last.note_seen(&LivenessNote { time_ms: 7, has_moved, ..LivenessNote::default() }).await.unwrap();
             assert_eq!(first.last_seen_ms(SystemId::new(2)).await.unwrap(), expected);
         }
     }
 
     #[tokio::test]
-    async fn liveness_notes_do_not_pile_up() {
+    async fn the_newest_liveness_note_counts_whichever_release_has_stored_it() {
         let repository = repository().await;
-        for time_ms in 1..=12 {
-            let seen = LivenessNote { time_ms, ..LivenessNote::default() };
-            repository.note_seen(&repository.lifecycle().await.unwrap(), &seen).await.unwrap();
-        }
+        let note = |time_ms| LivenessNote { time_ms, ..LivenessNote::default() };
+        let last_seen = async || repository.last_seen(&repository.lifecycle().await.unwrap()).await.unwrap();
 
-        let lifecycle = repository.lifecycle().await.unwrap();
-        assert_eq!(lifecycle.seen.len(), 2);
-        assert_eq!(repository.last_seen(&lifecycle).await.unwrap().unwrap().time_ms, 12);
+        for time_ms in 1..=3 {
+            repository.note_seen(&note(time_ms)).await.unwrap();
+        }
+        assert_eq!(last_seen().await, Some(note(3)));
+        assert!(repository.list("fate", None).await.unwrap().is_empty());
+
+        repository.create_note("41.seen", note(4)).await.unwrap();
+        assert_eq!(last_seen().await, Some(note(4)));
+        repository.note_seen(&note(5)).await.unwrap();
+        assert_eq!(last_seen().await, Some(note(5)));
+    }
+
+    #[tokio::test]
+    async fn only_the_claim_of_a_recovery_names_a_member() {
+        let repository = repository().await;
+        let survivor = Some(NodeId::new(9));
+        repository.create_note(&format!("{}.replaces", SystemId::new(2)), ()).await.unwrap();
+        repository.note_successor_of(SystemId::new(3), SuccessorKind::Replaces, survivor).await.unwrap();
+
+        assert_eq!(repository.survivor_of(SystemId::new(2)).await.unwrap(), None);
+        assert_eq!(repository.survivor_of(SystemId::new(3)).await.unwrap(), survivor);
     }
 }

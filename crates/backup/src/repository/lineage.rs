@@ -2,6 +2,7 @@
 //!
 //! A new cluster continues the timeline history of the one that its data comes from.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use chrono::{DateTime, SecondsFormat, Utc};
@@ -9,7 +10,7 @@ use understudy_rules::state::HistoryEntry;
 use understudy_rules::state::rewind::{Cause, Rewind};
 use understudy_types::{NodeId, Position, SystemId};
 
-use super::{Repository, RepositoryError};
+use super::{Encryption, Repository, RepositoryError};
 
 /// The repository and the cluster that the directory of `node` followed until its promotion; `None` if it never was such a
 /// standby. `timelines` has the primary and the rewind of each timeline that has one, oldest first.
@@ -66,6 +67,71 @@ impl Repository {
                 newest.map(|backup| backup.history).unwrap_or_default()
             }
         }
+    }
+
+    /// All clusters in the repository, the newest first, if each has replaced the next. `None` if they are no such line.
+    pub async fn line_of_replacements(&self) -> Result<Option<Vec<SystemId>>, RepositoryError> {
+        let clusters = Self::clusters(self.url()).await?;
+        let mut replaced_by = BTreeMap::new();
+        for &cluster in &clusters {
+            let successors = self.of_other(cluster).lifecycle().await?.successors;
+            let fencing = successors.all().filter(|it| it.successor_kind.fences()).map(|it| it.system_id);
+            replaced_by.insert(cluster, Vec::from_iter(fencing.filter(|it| clusters.contains(it))));
+        }
+
+        // Each step takes away the only cluster that none of the remaining ones has replaced.
+        let mut line: Vec<SystemId> = Vec::new();
+        while !replaced_by.is_empty() {
+            let newest = replaced_by.iter().filter(|(_, by)| by.iter().all(|it| line.contains(it)));
+            let [(&newest, by)] = Vec::from_iter(newest)[..] else { return Ok(None) };
+            if line.last().is_some_and(|last| !by.contains(last)) {
+                return Ok(None);
+            }
+            line.push(newest);
+            replaced_by.remove(&newest);
+        }
+        Ok(Some(line))
+    }
+
+    /// Like [`Repository::of_cluster`] without a system id, for a caller that neither fences nor deletes. Of a line of replacements,
+    /// it takes the newest cluster that has a backup and `fits`, and returns a text that says so.
+    pub async fn newest_of_line(
+        url: &str,
+        encryption: Encryption,
+        fits: impl AsyncFn(SystemId) -> bool,
+    ) -> Result<(Self, Option<String>), RepositoryError> {
+        let several = match Self::of_cluster(url, None, encryption.clone()).await {
+            Err(several @ RepositoryError::SeveralClusters { .. }) => several,
+            only => return Ok((only?, None)),
+        };
+        let any = Self::open(url, SystemId::default(), encryption)?;
+        let Some(line) = any.line_of_replacements().await? else { return Err(several) };
+
+        let mut chosen = None;
+        for (index, &cluster) in line.iter().enumerate() {
+            if any.of_other(cluster).newest_backup(DateTime::<Utc>::MAX_UTC).await?.is_none() {
+                continue;
+            }
+            if fits(cluster).await {
+                chosen = Some(index);
+                break;
+            }
+            chosen = chosen.or(Some(index));
+        }
+
+        let index = chosen.unwrap_or_default();
+        let cluster = line[index];
+        let which = match line[..index].last() {
+            None => "the newest in a line of replacements".to_owned(),
+            Some(next) => {
+                format!("although cluster {next} has replaced it, because no later one has a backup that fits")
+            }
+        };
+        let text = format!(
+            "{} has several clusters; this is cluster {cluster}, {which}; --system-id chooses another",
+            any.url()
+        );
+        Ok((any.of_other(cluster), Some(text)))
     }
 
     /// All clusters in the repository.

@@ -35,7 +35,9 @@ pub(super) fn is_cluster_or_node(name: &str) -> bool {
 
 fn is_folder(parts: &[&str]) -> bool {
     match *parts {
-        ["access" | "backups" | "checks" | "expiring" | "fate" | "holds" | "objects" | "received" | "wal"] => true,
+        [
+            "access" | "alive" | "backups" | "checks" | "expiring" | "fate" | "holds" | "objects" | "received" | "wal",
+        ] => true,
         ["objects", prefix] => is_lower_hex(prefix, 2),
         ["wal", timeline] => is_timeline(timeline),
         _ => false,
@@ -47,6 +49,7 @@ fn is_object(parts: &[&str]) -> bool {
     let Some((stem, extension)) = name.split_once('.') else { return folder == ["expiring"] && is_number(name) };
     match (folder, extension) {
         ([], "json") => stem == "conflict",
+        (["alive"], "json") => stem == "note",
         (["access" | "checks"], "json") => is_digits(stem, 20),
         (["backups"], "json") | (["checks"], "doubted") => is_backup_id(stem),
         (["checks"], "damaged") => is_digest(stem) || is_segment_file_name(stem),
@@ -134,6 +137,7 @@ mod tests {
             "checks/20261217T071500Z.doubted",
             "conflict.json",
             "expiring/1797491700000000",
+            "alive/note.json",
             "fate/41.seen",
             "fate/00000000000000ab.replaces",
             "holds/20261217T071500Z-1797491700000000.json",

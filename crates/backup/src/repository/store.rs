@@ -272,7 +272,7 @@ impl Store {
         self.create_raw(path, self.encrypt(bytes).await?).await
     }
 
-    /// Only for an object that is known to be damaged. Readers see the old content or the new one.
+    /// Only for the liveness note, and for an object that is known to be damaged. Readers see the old content or the new one.
     pub async fn replace(&self, path: &str, bytes: Bytes) -> Result<(), RepositoryError> {
         self.prove_key().await?;
         self.replace_raw(path, self.encrypt(bytes).await?).await

@@ -105,6 +105,7 @@ impl Journal {
             reason: String::new(),
             access,
             predecessor: None,
+            slots_need: None,
             rewind: None,
         };
         let (timeline, limit) = (plan.archive.history.latest(), plan.limit);
@@ -141,6 +142,7 @@ impl Journal {
             parent: Some(data.old_system_id),
             source: request.url.clone(),
             bump: request.bump_revision,
+            keeps_slots: false,
         };
         Ok(NewCluster {
             system_id: random_system_id()?,

@@ -16,4 +16,9 @@ pub enum SuccessionError {
     StaysFenced { why: String, claim: Claim },
     #[error("an operator has lifted the fence of cluster {old} meanwhile, so no new cluster is made")]
     Lifted { old: SystemId },
+    #[error(
+        "cluster {old} has turned the claim down, so no new cluster is made: this member still runs there, or an operator has \
+         lifted the fence; for a test on a copied disk, give --copy"
+    )]
+    TurnedDown { old: SystemId },
 }

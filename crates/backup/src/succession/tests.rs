@@ -48,6 +48,7 @@ impl Fixture {
             former_members: Default::default(),
             access: Default::default(),
             predecessor: None,
+            slots_need: None,
             rewind: None,
         };
         old.put_history(&data.history).await.unwrap();
@@ -170,7 +171,7 @@ async fn a_newer_cluster_stops_a_recovery_unless_the_old_one_has_run_beside_it_o
     let fixture = Fixture::new().await;
     let seen =
         LivenessNote { time_ms: 3_600_000, archive_url: fixture.old.url().to_owned(), ..LivenessNote::default() };
-    fixture.old.note_seen(&Default::default(), &seen).await.unwrap();
+    fixture.old.note_seen(&seen).await.unwrap();
 
     fixture.store_child(staging, 1).await;
     assert!(fixture.verdict(recover).await.unwrap().contains(&format!("may accept writes, too: {staging}")));

@@ -8,6 +8,7 @@ use understudy_rules::settings::ArchiveMode;
 use understudy_rules::succession::RestoreMethod;
 use understudy_types::{Lsn, TimelineId};
 
+use crate::cluster::copy_of;
 use crate::cluster::{Cluster, SYSTEM};
 use crate::damaged::segment;
 
@@ -44,13 +45,13 @@ async fn copy_archive(cluster: &Cluster, node: &str) {
 }
 
 fn of_node(cluster: &Cluster, node: &str) -> Request {
-    Request { system_id: Some(SYSTEM), archive_of: Some(node.parse().unwrap()), ..Request::everything(cluster.url()) }
+    Request { system_id: Some(SYSTEM), archive_of: Some(node.parse().unwrap()), ..copy_of(cluster.url()) }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_archive_that_reaches_furthest_is_advised_and_a_shorter_one_warns() {
     let cluster = cluster_with_lagging_archive().await;
-    let error = run(&Request::everything(cluster.url())).await.unwrap_err().to_string();
+    let error = run(&copy_of(cluster.url())).await.unwrap_err().to_string();
     assert!(error.contains("--archive-of b"), "{error}");
 
     let warnings = run(&of_node(&cluster, "a")).await.unwrap().warnings.concat();
@@ -98,7 +99,7 @@ async fn back_up_incompletely(cluster: &mut Cluster) {
 
 /// Follows the advice that `restore_from` gets, and returns the end of the restore.
 async fn follow_advice_as_server(cluster: &Cluster) -> Lsn {
-    let request = Request { method: RestoreMethod::RestoreFrom, ..Request::everything(cluster.url()) };
+    let request = Request { method: RestoreMethod::RestoreFrom, ..copy_of(cluster.url()) };
     let error = run(&request).await.unwrap_err().to_string();
     assert!(!error.contains("--to-"), "{error}");
 
@@ -114,7 +115,7 @@ async fn the_advice_for_incomplete_backups_keeps_the_wal_before_them() {
     back_up_incompletely(&mut cluster).await;
 
     for end in [cluster.archived, first] {
-        let request = Request::everything(cluster.url());
+        let request = copy_of(cluster.url());
         for error in [run(&request).await.unwrap_err(), dry_run(&request, None).await.unwrap_err()] {
             assert!(error.to_string().contains(&format!("--to-lsn {end}")), "{error}");
         }
@@ -140,7 +141,7 @@ async fn a_server_accepts_the_time_that_it_names_at_damage_and_at_a_hole() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_says_when_only_the_command_can_follow_the_advice() {
     let cluster = cluster_with_lagging_archive().await;
-    let request = Request { method: RestoreMethod::RestoreFrom, ..Request::everything(cluster.url()) };
+    let request = Request { method: RestoreMethod::RestoreFrom, ..copy_of(cluster.url()) };
     let error = run(&request).await.unwrap_err().to_string();
     assert!(error.contains("--archive-of b") && error.contains("run \"understudy restore\""), "{error}");
 }
@@ -152,7 +153,7 @@ async fn a_restore_command_is_advised_and_asked_for_the_wal_before_an_incomplete
     segment(&mut cluster, "fourth").await;
     let restore_command = Some(cluster.move_wal().await);
 
-    let request = Request::everything(cluster.url());
+    let request = copy_of(cluster.url());
     let error = run(&request).await.unwrap_err().to_string();
     assert!(error.contains("--restore-command fetches that WAL"), "{error}");
     assert_eq!(run(&Request { restore_command, ..request }).await.unwrap().cluster.end.lsn, cluster.archived);

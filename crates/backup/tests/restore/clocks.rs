@@ -4,6 +4,7 @@ use understudy_backup::restore::{Request, RestoreError, Target, dry_run};
 use understudy_types::Lsn;
 
 use crate::cluster::Cluster;
+use crate::cluster::copy_of;
 
 const HOUR_US: i64 = 3_600_000_000;
 /// The clock of the cluster begins in 1970, so this is in the future.
@@ -24,7 +25,7 @@ async fn archive(cluster: &mut Cluster) {
 }
 
 async fn end_at(cluster: &Cluster, target: Target) -> Result<Lsn, RestoreError> {
-    dry_run(&Request { target, ..Request::everything(cluster.url()) }, None).await.map(|found| found.cluster.end.lsn)
+    dry_run(&Request { target, ..copy_of(cluster.url()) }, None).await.map(|found| found.cluster.end.lsn)
 }
 
 #[tokio::test(flavor = "multi_thread")]

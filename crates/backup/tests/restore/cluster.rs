@@ -12,12 +12,14 @@ use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use understudy_backup::repository::{BackupManifest, Encryption, Repository};
+use understudy_backup::restore::Request;
 use understudy_backup::seed::digest::{Algorithm, hash_file};
 use understudy_backup::seed::manifest::FileEntry;
 use understudy_backup::wal_copy::{WalReceiver, begin, send_wal};
 use understudy_engine::{Action, Clock, Engine, EngineConfig, Hold, SystemClock, Write};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{HistoryEntry, timeline_history};
+use understudy_rules::succession::Intent;
 use understudy_store::{KeyRange, PageLimit, RocksConfig, RocksStore, checkpoint_files};
 use understudy_testkit::clock::TestClock;
 use understudy_types::{
@@ -405,4 +407,9 @@ pub fn read(engine: &Engine) -> Content {
             None => return content,
         }
     }
+}
+
+/// Restores everything at `url` as a copy, which waits for nobody.
+pub fn copy_of(url: String) -> Request {
+    Request { intent: Some(Intent::Copy), ..Request::everything(url) }
 }

@@ -11,6 +11,7 @@ use understudy_backup::restore::{Request, TargetAction, restore};
 use understudy_engine::Engine;
 use understudy_wal::segment::segment_file_name_at;
 
+use crate::cluster::copy_of;
 use crate::cluster::{Cluster, SIZE, read};
 use crate::recovery::{catch_up, commit, open_data};
 
@@ -69,7 +70,7 @@ async fn only_a_damaged_history_that_nothing_replaces_stops_a_standby_or_a_resto
     (1..=3).for_each(|timeline| fs::write(archive.join(format!("0000000{timeline}.history")), "").unwrap());
     let command = format!("cp {}/%f %p", archive.display());
     recovery.take_wal_from(CommandArchive::new(&command, &[], dir.path()));
-    let request = Request { restore_command: Some(command), ..Request::everything(cluster.url()) };
+    let request = Request { restore_command: Some(command), ..copy_of(cluster.url()) };
     let run = async || restore(&request, TargetAction::Promote, restored.path(), &watch::Sender::default()).await;
     for error in [catch_up(&mut recovery, &engine).await.unwrap_err().to_string(), run().await.unwrap_err().to_string()]
     {

@@ -12,6 +12,7 @@ use understudy_backup::restore::{Request, RestoreError, RestoreReport, Target, T
 use understudy_backup::seed::digest::{Algorithm, hash_file};
 use understudy_types::TimelineId;
 
+use crate::cluster::copy_of;
 use crate::cluster::{Cluster, content_of};
 
 /// Fills and archives a segment that has a restore point.
@@ -38,7 +39,7 @@ async fn cluster() -> Cluster {
 
 /// Restores, and compares the content.
 pub async fn check(cluster: &Cluster, target: Target) -> Result<RestoreReport, RestoreError> {
-    let (dir, request) = (tempfile::tempdir().unwrap(), Request { target, ..Request::everything(cluster.url()) });
+    let (dir, request) = (tempfile::tempdir().unwrap(), Request { target, ..copy_of(cluster.url()) });
     let restored = restore(&request, TargetAction::Promote, dir.path(), &watch::Sender::default()).await?;
     let new = restored.cluster.clone();
     let expected = cluster.content(&cluster.timelines(), |made| made.position.lsn <= new.end.lsn);
@@ -69,7 +70,7 @@ async fn an_earlier_backup_takes_the_place_of_a_damaged_one() {
     assert_eq!((restored.cluster.end.lsn, &restored.backup.as_ref().unwrap().0), (cluster.archived, &old.id));
     assert!(warns(&restored, &format!("backup {} cannot be used", new.id)), "{restored:?}");
     fs::remove_file(object).unwrap();
-    let foreseen = dry_run(&Request::everything(cluster.url()), None).await.unwrap();
+    let foreseen = dry_run(&copy_of(cluster.url()), None).await.unwrap();
     assert_eq!(foreseen.backup, restored.backup);
 
     // If the WAL between the two is bad as well, both faults are named.
@@ -146,7 +147,7 @@ async fn a_restore_command_fetches_the_wal_that_avoids_a_backup_in_doubt() {
     fs::create_dir(cluster.stored("checks")).unwrap();
     fs::write(cluster.stored(&format!("checks/{}.doubted", new.id)), "").unwrap();
 
-    let request = Request { restore_command: Some(cluster.move_wal().await), ..Request::everything(cluster.url()) };
+    let request = Request { restore_command: Some(cluster.move_wal().await), ..copy_of(cluster.url()) };
     let dir = tempfile::tempdir().unwrap();
     let restored = restore(&request, TargetAction::Promote, dir.path(), &watch::Sender::default()).await.unwrap();
     assert_eq!(restored.backup.unwrap().0, old.id);
@@ -188,7 +189,7 @@ async fn a_damaged_segment_affects_only_the_moments_up_to_the_next_backup() {
     let (found, names) = surveyed(&cluster, Duration::MAX).await;
     assert_eq!((names.concat(), found.spans.len()), ("acd".to_owned(), 2));
     assert!(found.spans[0].problem.as_ref().unwrap().contains(second) && found.spans[1].problem.is_none());
-    let request = |target| Request { target, ..Request::everything(cluster.url()) };
+    let request = |target| Request { target, ..copy_of(cluster.url()) };
     for point in cluster.made.iter().filter(|made| made.name.is_some()) {
         let name = point.name.as_ref().unwrap();
         for target in [Target::Name(name.parse().unwrap()), Target::Time(point.time_us)] {

@@ -12,6 +12,7 @@ use understudy_backup::restore::{
 use understudy_rules::settings::Settings;
 use understudy_types::{Lsn, RequestId, TimelineHistory, TimelineId};
 
+use crate::cluster::copy_of;
 use crate::cluster::{Cluster, Made, content_of, is_on, settings};
 
 /// Large enough that some commits begin a new segment.
@@ -109,7 +110,7 @@ impl Choice {
             _ => FollowedTimeline::Latest,
         };
         let exclusive = self.exclusive && !matches!(target, Target::End | Target::Backup(_));
-        Request { target, exclusive, timeline, ..Request::everything(cluster.url()) }
+        Request { target, exclusive, timeline, ..copy_of(cluster.url()) }
     }
 }
 
@@ -225,13 +226,13 @@ async fn a_backup_at_the_end_of_a_timeline_is_restored() {
     // The next timeline begins exactly there, and nothing of it is archived.
     let commit = Step::Commit { key: 0, bytes: 1, is_delete: false, has_id: true };
     let cluster = run(&[commit.clone(), Step::BackUp, commit, Step::FailOver]).await;
-    check(&cluster, &Request::everything(cluster.url())).await.unwrap();
+    check(&cluster, &copy_of(cluster.url())).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_has_the_settings_of_the_old_one_without_its_archive_command() {
     let cluster = run(&[Step::Commit { key: 0, bytes: 1, is_delete: false, has_id: true }, Step::BackUp]).await;
-    let request = Request::everything(cluster.url());
+    let request = copy_of(cluster.url());
     let dir = tempfile::tempdir().unwrap();
     let restored =
         restore(&request, TargetAction::Promote, dir.path(), &watch::Sender::new(RestoreProgress::default()))
@@ -277,7 +278,7 @@ async fn of_two_restore_points_with_one_name_the_last_archived_one_is_the_target
     let steps = [&[commit.clone(), Step::BackUp], &point[..], &next[..], &point[..], &next[..], &point[..]].concat();
     let cluster = run(&steps).await;
     let target = Target::Name("point 0".parse().unwrap());
-    check(&cluster, &Request { target, ..Request::everything(cluster.url()) }).await.unwrap();
+    check(&cluster, &Request { target, ..copy_of(cluster.url()) }).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -286,5 +287,5 @@ async fn commits_that_a_failover_cut_off_are_not_restored_for_a_time_before_it()
     let before = [commit(0), Step::BackUp, commit(1), Step::MoveClock(4), Step::FailOver];
     let cluster = run(&[&before[..], &[commit(2), Step::MakeSafe, Step::SwitchSegment, Step::Archive]].concat()).await;
     let target = Target::Time(cluster.made[1].time_us + 1);
-    check(&cluster, &Request { target, ..Request::everything(cluster.url()) }).await.unwrap();
+    check(&cluster, &Request { target, ..copy_of(cluster.url()) }).await.unwrap();
 }

@@ -13,6 +13,7 @@ use understudy_backup::new_cluster;
 use understudy_backup::restore::{Request, RestoreProgress, Target, TargetAction, restore};
 use understudy_testkit::isolation::this_test;
 
+use crate::cluster::copy_of;
 use crate::cluster::{Cluster, content_of};
 
 const DIR: &str = "UNDERSTUDY_RESTORE_TEST_DIR";
@@ -37,7 +38,7 @@ impl Wake for Inline {
 async fn child() {
     let [dir, request, reports] = [DIR, REQUEST, REPORTS].map(|name| std::env::var(name).unwrap());
     let (url, target) = serde_json::from_str(&request).unwrap();
-    let request = Request { target, ..Request::everything(url) };
+    let request = Request { target, ..copy_of(url) };
     let reports: usize = reports.parse().unwrap();
     let (progress, mut seen) = watch::channel(RestoreProgress::default());
     let counting = async move {

@@ -12,6 +12,7 @@ use understudy_rules::lifecycle::SuccessorKind;
 use understudy_rules::succession::{Intent, RestoreMethod};
 use understudy_types::SystemId;
 
+use crate::cluster::copy_of;
 use crate::cluster::{Cluster, content_of};
 use crate::recovery::{commit, open_data};
 
@@ -30,7 +31,7 @@ async fn production() -> Cluster {
 }
 
 fn replacement(cluster: &Cluster, method: RestoreMethod) -> Request {
-    Request { intent: Some(Intent::Replace), method, ..Request::everything(cluster.url()) }
+    Request { intent: Some(Intent::Replace), method, ..copy_of(cluster.url()) }
 }
 
 /// Holds the restore still in the first phase that `is_due`, until `meanwhile` is done.
@@ -56,7 +57,7 @@ async fn wal_and_timelines_that_are_archived_meanwhile_are_restored() {
     let mut cluster = production().await;
     for due in [Phase::Fetching, Phase::Replaying] {
         let dir = tempfile::tempdir().unwrap();
-        let request = Request::everything(cluster.url());
+        let request = copy_of(cluster.url());
         let go_on = async |_| {
             archive_more(&mut cluster).await;
             cluster.fail_over().await;
@@ -73,7 +74,7 @@ async fn wal_and_timelines_that_are_archived_meanwhile_are_restored() {
 async fn a_restore_command_is_asked_again_and_its_lost_archive_is_named() {
     let mut cluster = production().await;
     archive_more(&mut cluster).await;
-    let request = Request { restore_command: Some(cluster.move_wal().await), ..Request::everything(cluster.url()) };
+    let request = Request { restore_command: Some(cluster.move_wal().await), ..copy_of(cluster.url()) };
     let archive = cluster.moved_wal();
     let aside = archive.with_extension("aside");
     let last = archive.join("000000010000000000000002");
@@ -96,7 +97,7 @@ async fn a_restore_command_is_asked_again_and_its_lost_archive_is_named() {
 async fn a_backup_that_reaches_further_than_the_archive_is_named() {
     let mut cluster = production().await;
     let dir = tempfile::tempdir().unwrap();
-    let request = Request::everything(cluster.url());
+    let request = copy_of(cluster.url());
     let back_up = async |_| {
         commit(&mut cluster, 1).await;
         cluster.back_up().await;
@@ -112,7 +113,7 @@ async fn a_recorded_end_beyond_the_archive_is_named() {
         commit(&mut cluster, 1).await;
         let end = cluster.made.last().unwrap().position;
         cluster.repository.note_end(ending, EndNote { end, settings: cluster.settings.clone() }).await.unwrap();
-        let request = Request::everything(cluster.url());
+        let request = copy_of(cluster.url());
         let is_named =
             async || dry_run(&request, None).await.unwrap().warnings.concat().contains(&format!("its end at {end}"));
         assert!(is_named().await, "{ending:?}");
@@ -127,7 +128,7 @@ async fn later_wal_that_cannot_be_used_is_named_and_stops_a_replacement() {
     for intent in [Intent::Copy, Intent::Replace] {
         let mut cluster = production().await;
         let dir = tempfile::tempdir().unwrap();
-        let request = Request { intent: Some(intent), ..Request::everything(cluster.url()) };
+        let request = Request { intent: Some(intent), ..copy_of(cluster.url()) };
         let lose_history = async |_| {
             cluster.fail_over().await;
             archive_more(&mut cluster).await;
@@ -184,10 +185,10 @@ async fn a_server_refuses_a_second_replacement_before_the_download_and_the_dry_r
     let progress = watch::Sender::default();
     let error =
         restore(&request(RestoreMethod::RestoreFrom), TargetAction::Promote, dir.path(), &progress).await.unwrap_err();
-    assert!(error.to_string().ends_with("remove restore_intent"), "{error}");
+    assert!(error.to_string().ends_with("set restore_allow_data_loss"), "{error}");
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
     restore(
-        &Request { intent: None, ..request(RestoreMethod::RestoreFrom) },
+        &Request { accepts_loss: true, ..request(RestoreMethod::RestoreFrom) },
         TargetAction::Promote,
         dir.path(),
         &progress,
@@ -200,9 +201,7 @@ async fn a_server_refuses_a_second_replacement_before_the_download_and_the_dry_r
 async fn the_promotion_of_a_paused_restore_without_a_target_warns_of_later_wal() {
     let mut cluster = production().await;
     let dir = tempfile::tempdir().unwrap();
-    restore(&Request::everything(cluster.url()), TargetAction::Pause, dir.path(), &watch::Sender::default())
-        .await
-        .unwrap();
+    restore(&copy_of(cluster.url()), TargetAction::Pause, dir.path(), &watch::Sender::default()).await.unwrap();
     archive_more(&mut cluster).await;
 
     let engine = open_data(dir.path()).await;
@@ -220,7 +219,7 @@ async fn a_copy_keeps_the_wal_of_its_restore_command_out_of_the_repository() {
     cluster.fail_over().await;
     archive_more(&mut cluster).await;
     let restore_command = Some(cluster.move_wal().await);
-    let request = Request { restore_command, intent: Some(Intent::Copy), ..Request::everything(cluster.url()) };
+    let request = Request { restore_command, intent: Some(Intent::Copy), ..copy_of(cluster.url()) };
 
     // An earlier restore has stored the beginning, which the command no longer has.
     std::fs::create_dir_all(cluster.stored("wal/00000001")).unwrap();

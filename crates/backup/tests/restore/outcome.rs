@@ -8,6 +8,7 @@ use understudy_rules::succession::Intent;
 use understudy_types::TimelineId;
 
 use crate::cluster::Cluster;
+use crate::cluster::copy_of;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_says_why_its_wal_ends() {
@@ -24,7 +25,7 @@ async fn a_restore_says_why_its_wal_ends() {
     cluster.commit("key", None, None).await;
     cluster.make_safe().await;
     cluster.fail_over().await;
-    let all = Request::everything(cluster.url());
+    let all = copy_of(cluster.url());
     let found = dry_run(&all, None).await.unwrap();
     assert_eq!(found.wal_end, WalEnd::Archive { segment: "000000040000000000000003".to_owned() });
     let warnings = found.warnings.join("\n");
@@ -49,7 +50,7 @@ async fn a_copy_without_an_archive_stays_so_when_it_is_continued() {
     (cluster.settings.archive_url, cluster.settings.backup_schedule) = (cluster.url(), "0 2 * * *".to_owned());
     cluster.back_up().await;
     let (dir, progress) = (tempfile::tempdir().unwrap(), watch::Sender::default());
-    let all = Request::everything(cluster.url());
+    let all = copy_of(cluster.url());
     assert_eq!(dry_run(&all, Some(dir.path())).await.unwrap().cluster.settings.archive_url, cluster.url());
     assert_eq!(dir.path().read_dir().unwrap().count(), 0, "a dry run writes nothing");
     for (request, then) in

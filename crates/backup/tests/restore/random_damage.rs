@@ -61,8 +61,8 @@ impl Note {
 
         let seen = |written| LivenessNote { written, ..LivenessNote::default() };
         match self {
-            Self::None => repository.note_seen(&Default::default(), &seen(Lsn::INVALID)).await.unwrap(),
-            Self::Seen => repository.note_seen(&Default::default(), &seen(end.lsn)).await.unwrap(),
+            Self::None => repository.note_seen(&seen(Lsn::INVALID)).await.unwrap(),
+            Self::Seen => repository.note_seen(&seen(end.lsn)).await.unwrap(),
             Self::Ended(ending) => {
                 repository.note_end(ending, EndNote { end, settings: cluster.settings.clone() }).await.unwrap();
             }

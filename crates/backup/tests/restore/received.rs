@@ -9,6 +9,7 @@ use understudy_backup::restore::{Request, RestoreProgress, Target, TargetAction,
 use understudy_backup::wal_copy::{ReceivedWal, WalCopyError, WalReceiver, begin};
 use understudy_types::{Lsn, Position};
 
+use crate::cluster::copy_of;
 use crate::cluster::{Cluster, SIZE, content_of, read};
 use crate::recovery::{catch_up, open_data};
 
@@ -79,7 +80,7 @@ async fn a_promotion_and_a_recovery_get_what_was_received_last_or_say_why_not() 
 /// Restores, compares the content, and returns the end.
 async fn check(cluster: &Cluster, target: Target) -> Lsn {
     let dir = tempfile::tempdir().unwrap();
-    let request = Request { target, ..Request::everything(cluster.url()) };
+    let request = Request { target, ..copy_of(cluster.url()) };
     let progress = watch::Sender::new(RestoreProgress::default());
     let restored = restore(&request, TargetAction::Promote, dir.path(), &progress).await.unwrap().cluster;
     let end = restored.end.lsn;

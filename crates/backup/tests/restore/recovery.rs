@@ -11,10 +11,11 @@ use understudy_backup::restore::{Request, RestoreError, RestoreProgress, Target,
 use understudy_engine::{Engine, SystemClock};
 use understudy_types::{SystemId, TimelineId};
 
+use crate::cluster::copy_of;
 use crate::cluster::{Cluster, SYSTEM, content_of, open, read, url_of};
 
 async fn run(cluster: &Cluster, target: Target, then: TargetAction, dir: &Path) -> Result<NewCluster, RestoreError> {
-    let request = Request { target, ..Request::everything(cluster.url()) };
+    let request = Request { target, ..copy_of(cluster.url()) };
     restore(&request, then, dir, &watch::Sender::new(RestoreProgress::default())).await.map(|restored| restored.cluster)
 }
 

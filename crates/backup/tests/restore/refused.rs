@@ -12,11 +12,12 @@ use understudy_backup::restore::{
 };
 use understudy_types::{Lsn, RequestId, SystemId, TimelineId};
 
+use crate::cluster::copy_of;
 use crate::cluster::{Cluster, SIZE, SYSTEM, content_of, url_of};
 use crate::recovery::commit;
 
 fn everything(cluster: &Cluster) -> Request {
-    Request::everything(cluster.url())
+    copy_of(cluster.url())
 }
 
 async fn run(request: &Request, dir: &Path) -> Result<NewCluster, RestoreError> {

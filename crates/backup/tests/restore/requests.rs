@@ -9,6 +9,7 @@ use understudy_backup::restore::{Request, TargetAction, restore};
 use understudy_rules::succession::Intent;
 
 use crate::cluster::Cluster;
+use crate::cluster::copy_of;
 use crate::damaged::segment;
 
 /// Three plans, the search for a further backup, and the newest users.
@@ -26,7 +27,7 @@ async fn a_restore_reads_each_manifest_once() {
     inotify::add_watch(&watcher, cluster.stored("backups"), WatchFlags::OPEN | WatchFlags::CLOSE_NOWRITE).unwrap();
 
     let dir = tempfile::tempdir().unwrap();
-    let request = Request { intent: Some(Intent::Copy), ..Request::everything(cluster.url()) };
+    let request = Request { intent: Some(Intent::Copy), ..copy_of(cluster.url()) };
     restore(&request, TargetAction::Promote, dir.path(), &watch::Sender::default()).await.unwrap();
 
     let mut buffer = [MaybeUninit::uninit(); 4_096];

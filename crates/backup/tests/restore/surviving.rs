@@ -13,6 +13,7 @@ use understudy_testkit::key_file;
 use understudy_types::Lsn;
 use understudy_wal::segment::segment_file_name_at;
 
+use crate::cluster::copy_of;
 use crate::cluster::{Cluster, SIZE, content_of};
 use crate::meanwhile::restore_around;
 
@@ -36,7 +37,7 @@ async fn archiving_cluster(fill: &str) -> Cluster {
 }
 
 fn request(cluster: &Cluster, wal: &Path, target: Target) -> Request {
-    Request { target, unfinished_dir: Some(wal.to_owned()), ..Request::everything(cluster.url()) }
+    Request { target, unfinished_dir: Some(wal.to_owned()), ..copy_of(cluster.url()) }
 }
 
 fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -205,7 +206,7 @@ async fn the_wal_of_another_history_is_refused() {
 async fn the_wal_of_another_cluster_and_a_directory_without_wal_are_refused() {
     let cluster = archiving_cluster("x").await;
     let dir = tempfile::tempdir().unwrap();
-    let request = Request::everything(cluster.url());
+    let request = copy_of(cluster.url());
     let new = restore(&request, TargetAction::Promote, dir.path(), &watch::Sender::default()).await.unwrap().cluster;
     content_of(dir.path().to_owned(), new.system_id, new.history).await;
 

@@ -6,11 +6,12 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use understudy_backup::follow::recovery::Recovery;
 use understudy_backup::repository::{BackupManifest, Repository};
-use understudy_backup::restore::{Request, TargetAction, restore};
+use understudy_backup::restore::{TargetAction, restore};
 use understudy_backup::wal_copy::{WalReceiver, begin};
 use understudy_engine::SystemClock;
 use understudy_types::{Lsn, TimelineId, WatchExt};
 
+use crate::cluster::copy_of;
 use crate::cluster::{Cluster, SIZE, SYSTEM, open, url_of};
 
 /// Archives a segment whose last commit has kind 200 and a correct checksum. Returns the segment and the start of that commit.
@@ -44,7 +45,7 @@ async fn all_readers_of_newer_wal_say_that_they_are_too_old() {
     let [restored, standby, copy] = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let progress = watch::Sender::default();
 
-    let refused = restore(&Request::everything(cluster.url()), TargetAction::Promote, restored.path(), &progress).await;
+    let refused = restore(&copy_of(cluster.url()), TargetAction::Promote, restored.path(), &progress).await;
     assert_eq!(refused.unwrap_err().to_string(), expected);
 
     let mut recovery = Recovery::begin_standby(&cluster.url(), None, None, standby.path()).await.unwrap();

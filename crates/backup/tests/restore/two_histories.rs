@@ -7,6 +7,7 @@ use understudy_backup::restore::{FollowedTimeline, Request, RestoreProgress, Tar
 use understudy_types::{Incarnation, TimelineId};
 
 use crate::cluster::Cluster;
+use crate::cluster::copy_of;
 
 /// A backup in the middle of an archived segment. All such clusters have the same system id and promotions.
 async fn cluster(value: &str) -> Cluster {
@@ -32,12 +33,12 @@ async fn a_history_that_may_be_abandoned_is_restored_only_on_request() {
     let cluster = cluster("a").await;
     let conflict = Conflict::OtherTimeline(TimelineId::FIRST);
     cluster.repository.note_conflict(&"b".parse().unwrap(), &conflict).await.unwrap();
-    let refusal = run(Request::everything(cluster.url())).await.unwrap_err();
+    let refusal = run(copy_of(cluster.url())).await.unwrap_err();
     assert!(refusal.contains("server b ran with other commits") && refusal.ends_with("add --timeline 1"), "{refusal}");
     let timeline = FollowedTimeline::OfTarget(TimelineId::FIRST);
-    assert_eq!(run(Request { timeline, ..Request::everything(cluster.url()) }).await, Err(refusal));
+    assert_eq!(run(Request { timeline, ..copy_of(cluster.url()) }).await, Err(refusal));
     let timeline = FollowedTimeline::Numbered(TimelineId::FIRST);
-    run(Request { timeline, ..Request::everything(cluster.url()) }).await.unwrap();
+    run(Request { timeline, ..copy_of(cluster.url()) }).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -51,10 +52,10 @@ async fn a_backup_is_never_continued_with_the_wal_of_another_history() {
         cluster.repository.remove_manifest(&own.id).await.unwrap();
         cluster.repository.put_manifest(&backup).await.unwrap();
         let timeline = FollowedTimeline::Numbered(TimelineId::FIRST);
-        let refusal = run(Request { timeline, ..Request::everything(cluster.url()) }).await.unwrap_err();
+        let refusal = run(Request { timeline, ..copy_of(cluster.url()) }).await.unwrap_err();
         assert!(refusal.contains("belong to different histories"), "{refusal}");
     }
-    run(Request { target: Target::Backup(own.id.clone()), ..Request::everything(cluster.url()) }).await.unwrap();
+    run(Request { target: Target::Backup(own.id.clone()), ..copy_of(cluster.url()) }).await.unwrap();
 
     let dir = tempfile::tempdir().unwrap();
     let mut standby = Recovery::begin_standby(&cluster.url(), None, None, dir.path()).await.unwrap();

@@ -15,6 +15,7 @@ use understudy_backup::restore::{Request, RestoreError, RestoreReport, Target, T
 use understudy_rules::access::{Access, Change, Secret};
 use understudy_types::{DurabilityLevel, Lsn};
 
+use crate::cluster::copy_of;
 use crate::cluster::{Cluster, SYSTEM};
 
 fn admin(name: &str) -> Change {
@@ -49,7 +50,7 @@ fn stored(cluster: &Cluster) -> Vec<PathBuf> {
 
 async fn run(cluster: &Cluster, then: TargetAction, dir: &Path) -> Result<RestoreReport, RestoreError> {
     let target = Target::Backup(cluster.backups[0].id.clone());
-    let request = Request { target, system_id: Some(SYSTEM), ..Request::everything(cluster.url()) };
+    let request = Request { target, system_id: Some(SYSTEM), ..copy_of(cluster.url()) };
     restore(&request, then, dir, &watch::Sender::default()).await
 }
 
@@ -80,13 +81,9 @@ async fn a_restore_to_an_earlier_moment_gets_the_newest_users_and_no_key() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("data");
     let restored = run(&cluster, TargetAction::Promote, &dir).await.unwrap();
-    let [intent, old_cluster] = &restored.warnings[..] else { panic!("{:?}", restored.warnings) };
-    assert!(intent.contains("neither --copy nor --replace"));
-    assert!(old_cluster.contains("may still run"));
+    assert_eq!(restored.warnings, [""; 0]);
     assert_eq!(mode(&dir), 0o700);
     assert_eq!(new_cluster::find(&dir).unwrap().unwrap().access, without_key(&newest));
-    let as_older_binaries_do = serde_json::from_slice::<NewCluster>(&fs::read(dir.join("restored")).unwrap());
-    assert!(as_older_binaries_do.is_err());
 
     // The new cluster removes ann, and the old one is restored again.
     let NewCluster { system_id, mut history, reason, .. } = restored.cluster;

@@ -32,7 +32,7 @@ pub async fn run(
     match command {
         BackupCommand::Create(args) => create(&connect().await?, args).await,
         BackupCommand::List { search_time, repository } => {
-            let list = match repository.open().await? {
+            let list = match repository.open_to_read().await? {
                 Some(repository) => backup_list(&repository, Some(search_time.0)).await?,
                 None => connect().await?.list_restorable(search_time.0).await?,
             };
@@ -41,7 +41,7 @@ pub async fn run(
         BackupCommand::Verify { id, repository } => {
             let id = id.unwrap_or_default();
             let progress = BackupProgress::start();
-            let summary = match repository.open().await? {
+            let summary = match repository.open_to_read().await? {
                 Some(repository) => local::verify(&repository, &id, &progress).await?,
                 None => verify(&connect().await?, &id, &progress).await?,
             };

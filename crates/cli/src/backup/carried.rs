@@ -200,7 +200,7 @@ fn prepared_note(cluster: SystemId, prepared: &[PreparedJson]) -> String {
 }
 
 /// Empty without names.
-fn names_note(heading: &str, names: Option<&[String]>, advice: &str) -> String {
+pub(super) fn names_note(heading: &str, names: Option<&[String]>, advice: &str) -> String {
     let lines: String = names.unwrap_or_default().iter().map(|name| format!("  {name}\n")).collect();
     if lines.is_empty() { lines } else { format!("{heading}:\n{lines}{advice}\n") }
 }

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 use understudy_api::convert::timestamp_from_micros;
-use understudy_backup::repository::lifecycle::not_fenced;
 use understudy_backup::salvage::intact::IntactPart;
 use understudy_net::tls::TlsFiles;
 use understudy_rules::succession::{Intent, Order, RestoreMethod};
@@ -15,7 +14,7 @@ use understudy_types::data_dir::IDENTITY;
 use understudy_types::{SystemId, command_for};
 
 use crate::args::Global;
-use crate::backup::carried::{CarriedOver, RecoveryKind};
+use crate::backup::carried::{CarriedOver, RecoveryKind, names_note};
 use crate::backup::report::{FirstNode, access_note, access_word, archive_note, losses, next_steps, shell_word};
 use crate::backup::{IntentArgs, KeyFileArgs, RevisionArgs};
 use crate::connect::{Connection, expected};
@@ -50,6 +49,8 @@ struct Facts {
     name: String,
     others: Vec<String>,
     has_everything: bool,
+    /// The old cluster has answered the claim, and its last commits have arrived.
+    is_handed_over: bool,
     /// The command that restores the cluster; `None` if it has no archive.
     restore: Option<String>,
     /// The option with which that command also gets the commits of the survivor; empty if it has no WAL of the cluster.
@@ -58,12 +59,13 @@ struct Facts {
 
 impl Facts {
     fn is_complete(&self, gain: &ArchiveGain) -> bool {
-        self.has_everything && !gain.is_behind
+        self.is_handed_over || (self.has_everything && !gain.is_behind)
     }
 
     fn loss(&self, gain: &ArchiveGain) -> String {
         let (name, others) = (&self.name, self.others.join(", "));
         match (&self.restore, &gain.problem) {
+            _ if self.is_handed_over => "nothing is lost up to the demotion or fence of the old cluster".to_owned(),
             _ if self.is_complete(gain) => format!("{name} has every acknowledged commit"),
             _ if others.is_empty() => format!("commits that are missing in the WAL of {name} are lost"),
             (None, _) => format!("commits that only {others} have are lost permanently"),
@@ -148,17 +150,18 @@ pub async fn run(args: RecoverArgs, global: &Global) -> anyhow::Result<Report> {
         name: survivor.identity().name.to_string(),
         others: survivor.others(),
         has_everything: survivor.has_everything(),
+        is_handed_over: false,
         restore: restore_command(&survivor, system_id, intent),
         with_wal: wal_dir.map(|dir| format!(" --unfinished-dir {dir}")).unwrap_or_default(),
     };
     let order =
         Order { method: RestoreMethod::Recover, intent, accepts_loss: args.intent.allow_data_loss, has_target: false };
-    let decided = survivor.decide(order, None).await;
+    let decided = survivor.check(order).await;
     if args.yes {
         decided?;
-        recover(survivor, &facts, &args, order).await
+        recover(survivor, facts, &args, order).await
     } else {
-        let warnings = decided.map_or_else(|why| vec![format!("--yes would be refused: {why}")], |it| it.1);
+        let warnings = decided.unwrap_or_else(|why| vec![format!("--yes would be refused: {why}")]);
         losses(false, &warnings).lines().for_each(print_note);
         Ok(preview(&survivor, &facts, &dir, &args, &warnings).await)
     }
@@ -222,7 +225,7 @@ async fn preview(survivor: &Survivor, facts: &Facts, dir: &str, args: &RecoverAr
     let users = if without_users { WITHOUT_USERS.to_owned() } else { facts.users_warning(&gain) };
     let fenced = match args.intent.is_copy() {
         true => "The old cluster is not affected.",
-        false => "It fences the other nodes when they reach it; never start them with their old data again.",
+        false => "It fences the old cluster; never start the other nodes with their old data again.",
     };
     let text = format!(
         "{dir} is the data of {name}, a member of cluster {system_id}{with_others}.\n\
@@ -234,9 +237,8 @@ async fn preview(survivor: &Survivor, facts: &Facts, dir: &str, args: &RecoverAr
     Report::new(text, json)
 }
 
-async fn recover(survivor: Survivor, facts: &Facts, args: &RecoverArgs, order: Order) -> anyhow::Result<Report> {
-    let Facts { name, restore, .. } = facts;
-    let recovered = survivor.recover(order, args.revisions.bump_revision).await;
+async fn recover(survivor: Survivor, facts: Facts, args: &RecoverArgs, order: Order) -> anyhow::Result<Report> {
+    let recovered = survivor.recover(order, args.revisions.bump_revision, print_note).await;
     let recovered = recovered.map_err(|error| match facts.restore_with_wal() {
         Some(restore) => {
             let error = understudy_types::text::with_causes(&error);
@@ -245,14 +247,14 @@ async fn recover(survivor: Survivor, facts: &Facts, args: &RecoverArgs, order: O
         None => error.into(),
     })?;
     // After a refusal, a restore is no way out: it would make a second primary, too.
-    let RecoveryReport { cluster: new, intact, old_store, gain, leftovers, mut warnings } = recovered?;
-    let successor_kind = new.predecessor.as_ref().and_then(|predecessor| predecessor.successor_kind);
-    let url = &new.settings.archive_url;
-    warnings.extend(
-        successor_kind.map(|_| not_fenced(new.old_system_id, new.system_id, url, new.settings.archive_encryption)),
-    );
+    let RecoveryReport { cluster: new, is_complete, intact, old_store, gain, leftovers, kept_slots, warnings } =
+        recovered?;
+    let facts = &Facts { is_handed_over: is_complete, ..facts };
+    let Facts { name, restore, .. } = facts;
     let rebuilds_store = matches!(intact, IntactPart::CompleteWal { .. });
     let old_store = old_store.map(|path| path.display().to_string());
+    let kept_slots: Vec<String> = kept_slots.iter().map(ToString::to_string).collect();
+    let going_on = names_note("these slots go on", Some(&kept_slots), "a consumer that has seen a lost commit stops");
     let carried =
         leftovers.map_or_else(|why| CarriedOver::unreadable(&why), |found| CarriedOver::of(new.system_id, &found));
 
@@ -267,6 +269,7 @@ async fn recover(survivor: Survivor, facts: &Facts, args: &RecoverArgs, order: O
         "without_users": args.without_users,
         "rebuilds_store": rebuilds_store,
         "old_store": old_store,
+        "kept_slots": kept_slots,
         "warnings": warnings,
     });
 
@@ -285,7 +288,7 @@ async fn recover(survivor: Survivor, facts: &Facts, args: &RecoverArgs, order: O
         new.system_id,
         facts.loss(&gain),
         losses(false, &warnings) + &users,
-        carried.text(RecoveryKind::NewCluster),
+        going_on + &carried.text(RecoveryKind::NewCluster),
         archive_note(&new.settings.archive_url, new.old_system_id, new.system_id),
         Facts::restore_advice(restore.clone(), &gain),
         next_steps(FirstNode::Stopped(&args.data_dir), &new.old_archive_command)
@@ -304,8 +307,14 @@ mod tests {
     fn commits_are_called_lost_only_if_no_archive_can_have_them() {
         let restore = Some("understudy restore".to_owned());
         let with_wal = " --unfinished-dir a/wal".to_owned();
-        let facts =
-            Facts { name: "a".to_owned(), others: vec!["b".to_owned()], has_everything: false, restore, with_wal };
+        let facts = Facts {
+            name: "a".to_owned(),
+            others: vec!["b".to_owned()],
+            has_everything: false,
+            is_handed_over: false,
+            restore,
+            with_wal,
+        };
         let unusable = ArchiveGain { problem: Some("it is away".to_owned()), ..ArchiveGain::default() };
         assert_eq!(facts.loss(&unusable), "it may lack commits of b");
         let advice = Facts::restore_advice(facts.restore_with_wal(), &unusable);
@@ -328,6 +337,7 @@ mod tests {
             name: "a".to_owned(),
             others: vec!["b".to_owned()],
             has_everything: true,
+            is_handed_over: false,
             restore: None,
             with_wal: String::new(),
         };

@@ -171,6 +171,7 @@ mod tests {
         let cluster = NewCluster {
             former_members: Default::default(),
             predecessor: None,
+            slots_need: None,
             rewind: None,
             system_id: SystemId::new(8),
             old_system_id: SystemId::new(7),

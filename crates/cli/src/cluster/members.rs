@@ -1,6 +1,6 @@
 //! `understudy members`: lists and changes the members of the cluster.
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use understudy_api::v1;
 use understudy_client::{Client, ClientError, preferred_status};
@@ -9,7 +9,7 @@ use understudy_types::text::KEEP_OLD_DIRECTORY;
 
 use crate::backup::carried::{CarriedOver, RecoveryKind};
 use crate::cluster::verify::{ReseedArgs, reseed};
-use crate::output::{Report, Table, or_dash, yes_or_no};
+use crate::output::{Report, Table, counted, or_dash, yes_or_no};
 
 #[derive(Debug, Subcommand)]
 pub enum MembersCommand {
@@ -42,6 +42,14 @@ pub enum MembersCommand {
         #[arg(value_name = "NAME", required = true)]
         names: Vec<String>,
     },
+    /// Give a non-voter a vote, or take the vote from a standby; it keeps running, with its data
+    SetVote {
+        /// Name of the member
+        name: String,
+        /// Whether it shall vote
+        #[arg(value_enum)]
+        votes: Votes,
+    },
     /// Tell the cluster the new address of a member; first start its server there
     SetAddress {
         /// Name of the member
@@ -50,6 +58,12 @@ pub enum MembersCommand {
         #[arg(value_name = "HOST:PORT")]
         peer_address: String,
     },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Votes {
+    Yes,
+    No,
 }
 
 #[derive(Debug, Args)]
@@ -69,6 +83,7 @@ pub async fn run(client: &Client, command: MembersCommand) -> anyhow::Result<Rep
         MembersCommand::Replace(args) => replace(client, args).await,
         MembersCommand::Reseed(args) => reseed(client, args).await,
         MembersCommand::Admit { names } => admit(client, &names).await,
+        MembersCommand::SetVote { name, votes } => set_vote(client, &name, votes == Votes::Yes).await,
         MembersCommand::SetAddress { name, peer_address } => set_address(client, &name, &peer_address).await,
     }
 }
@@ -107,6 +122,14 @@ async fn admit(client: &Client, names: &[String]) -> anyhow::Result<Report> {
         client.admit_member(name).await?;
     }
     Ok(Report::new(format!("admitted {}\n", names.join(", ")), json!({ "admitted": names })))
+}
+
+async fn set_vote(client: &Client, name: &str, votes: bool) -> anyhow::Result<Report> {
+    let voters = client.set_vote(name, votes).await?;
+    let kind = if votes { "a voter" } else { "a non-voter" };
+    let needs_both = if voters == 2 { ", and writes need both" } else { "" };
+    let text = format!("{name} is {kind}; the cluster has {}{needs_both}\n", counted(voters.into(), "voter"));
+    Ok(Report::new(text, json!({ "name": name, "votes": votes, "voters": voters })))
 }
 
 async fn has_member(client: &Client, is_wanted: impl Fn(&v1::MemberStatus) -> bool) -> anyhow::Result<bool> {

@@ -9,6 +9,7 @@ use understudy_api::status::present_and_future_voters;
 use understudy_api::v1;
 use understudy_client::{Client, Restarted, Stopped};
 
+use crate::exit::Exit;
 use crate::output::{Printer, Report, bytes_text, millis_text, print_note};
 
 const SWITCH_MAX: Duration = Duration::from_secs(3);
@@ -69,8 +70,20 @@ pub async fn stop(client: &Client, deadline: Duration, args: StopArgs) -> anyhow
         Stopped::Ended => ("stopped", "has stopped"),
         Stopped::Draining => ("stopping", "takes no new requests, and stops when the open ones have ended"),
     };
-    let json = json!({ field: args.name, "unarchived_bytes": answer.unarchived_bytes });
-    Ok(Report::new(format!("{} {text}\n", args.name), json))
+    let json =
+        json!({ field: args.name, "unarchived_bytes": answer.unarchived_bytes, "unsent_bytes": answer.unsent_bytes });
+    let report = Report::new(format!("{} {text}\n", args.name), json);
+    if answer.unsent_bytes == 0 {
+        return Ok(report);
+    }
+
+    let behind = format!(
+        "no standby has its last commits: {} is {} behind; to keep them, start {} again before another node takes over",
+        answer.standby_behind,
+        bytes_text(answer.unsent_bytes),
+        args.name
+    );
+    Ok(report.notes([behind]).exit(Exit::Negative))
 }
 
 /// A forced stop may cost the majority, without which the primary cannot complete its last segment for the archive.

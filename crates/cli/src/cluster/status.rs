@@ -262,6 +262,9 @@ fn header(status: &v1::StatusResponse) -> String {
     if !status.scheduled.is_empty() {
         lines.push(("scheduled", status.scheduled.clone()));
     }
+    if !status.voters_change.is_empty() {
+        lines.push(("voters", status.voters_change.clone()));
+    }
     if let Some(election) = &status.election {
         lines.push(("election", format!("for timeline {}: {}", election.timeline, election.reason)));
         if !election.blocked.is_empty() {

@@ -12,7 +12,7 @@ use crate::output::{Report, millis_text};
 
 #[derive(Debug, Args)]
 pub struct SwitchoverArgs {
-    /// Name of the next primary [default: the best standby]
+    /// Name of the next primary; a sole voter swaps its role with this spare [default: the best standby]
     #[arg(long, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
     pub to: Option<String>,
     /// Do it at this time instead of now, for example "in 2 hours", or a date and time with a zone
@@ -54,9 +54,8 @@ fn outcome_text(done: &v1::SwitchoverResponse) -> String {
     if to == from {
         format!("{to} remains the primary, now on timeline {timeline}; commits were paused for {paused}\n")
     } else {
-        format!(
-            "{to} is the primary now, on timeline {timeline}; {from} is a standby; commits were paused for {paused}\n"
-        )
+        let role = if done.spare == *from { "the spare" } else { "a standby" };
+        format!("{to} is the primary now, on timeline {timeline}; {from} is {role}; commits were paused for {paused}\n")
     }
 }
 

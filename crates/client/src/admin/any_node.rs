@@ -153,6 +153,18 @@ impl Client {
         self.ask(plan, request, async |link, request| MembersClient::new(link).admit(request).await).await.map(drop)
     }
 
+    /// Gives a non-voter a vote, or takes the vote from a standby. Returns how many members vote then.
+    ///
+    /// # Errors
+    /// [`ClientError::Invalid`] when the member does not run, or the cluster needs its vote.
+    pub async fn set_vote(&self, name: &str, votes: bool) -> Result<u32, ClientError> {
+        let request = v1::SetVoteRequest { name: name.to_owned(), votes };
+        let plan = Plan::any_of(self.nodes().addresses());
+        let answer =
+            self.ask(plan, request, async |link, request| MembersClient::new(link).set_vote(request).await).await?;
+        Ok(answer.voters)
+    }
+
     /// Tells the cluster that a stopped member will start again at another peer address, `host:port`.
     ///
     /// # Errors

@@ -121,8 +121,10 @@ async fn tls_to_a_server_without_it_fails_every_call_with_the_reason() {
 async fn credentials_may_come_before_the_cluster_knows_them() {
     let cluster = Cluster::start(3, Some(2));
     let client = client(&cluster, password("right")).await;
-    client.put("with", "released servers").await.unwrap();
-    assert!(matches!(client.show_access().await, Err(ClientError::Invalid { message }) if message.contains("update")));
+    client.put("with", "servers without users").await.unwrap();
+    assert!(
+        matches!(client.show_access().await, Err(ClientError::Invalid { message }) if message.contains("newer binary"))
+    );
 
     cluster.users().is_new = true;
     let later = self::client(&cluster, password("right")).await;

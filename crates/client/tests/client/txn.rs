@@ -4,14 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use understudy_api::error::{RpcError, UnknownWhy};
-use understudy_client::{
-    Client, ClientError, Keys, LeaseId, Options, ReadOptions, Reason, Scan, Step, StepResult, Txn, Watch,
-};
+use understudy_client::{Client, ClientError, LeaseId, Options, Reason, Scan, Step, StepResult, Txn};
 
 use crate::fake;
 use crate::fake::Cluster;
-
-const HOUR: Duration = Duration::from_secs(3600);
 
 async fn start() -> (Cluster, Client) {
     let cluster = Cluster::start(3, Some(0));
@@ -62,29 +58,6 @@ async fn refusals_by_the_data_are_not_retried_and_keep_their_reason() {
         }
     }
     assert_eq!(cluster.commit_count(), 0);
-}
-
-#[tokio::test]
-async fn an_old_server_is_never_taken_for_a_new_one() {
-    let (cluster, client) = start().await;
-    client.put("k", "v").await.unwrap();
-    cluster.run_old_servers();
-    let errors = [
-        client.put_with_ttl("k", "v", HOUR).await.err(),
-        client.count(Keys::prefix(""), ReadOptions::eventual()).await.err(),
-        client.scan(Scan::all().reverse()).await.err(),
-        client.watch(Watch::new(Keys::prefix(""))).await.err(),
-        client.lock("name", HOUR).await.err(),
-        client.prepared().await.err(),
-    ];
-    for error in errors {
-        assert!(
-            matches!(&error, Some(ClientError::Invalid { message }) if message.contains("update the")),
-            "{error:?}"
-        );
-    }
-    let entry = client.scan(Scan::all().keys_only()).await.unwrap().next().await.unwrap().unwrap();
-    assert_eq!((&entry.key[..], &entry.value[..]), (&b"k"[..], &b""[..]));
 }
 
 #[tokio::test]

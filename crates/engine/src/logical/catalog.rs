@@ -17,6 +17,8 @@ use crate::revisions::StoredRevisions;
 use crate::tables::{self, REVISIONS, SLOTS, SUBSCRIPTIONS, SWEPT};
 use crate::write::overlay::{OverlayError, TxnOverlay, Visit};
 
+use crate::EngineConfig;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Catalog {
     pub slots: BTreeMap<ReplicationName, Slot>,
@@ -24,6 +26,8 @@ pub struct Catalog {
     pub revisions: StoredRevisions,
     /// This cluster.
     pub(crate) cluster: SystemId,
+    /// See [`EngineConfig::slot_ancestors`].
+    slot_ancestors: Vec<SystemId>,
     /// The keys that are sent to a subscriber or come from a source. Their deletions are remembered.
     pub replicated: KeySet,
     /// No deletion that was forgotten has a later stamp.
@@ -31,9 +35,11 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    pub(crate) fn read(overlay: &mut TxnOverlay<'_>, cluster: SystemId) -> Result<Self, OverlayError> {
+    pub(crate) fn read(overlay: &mut TxnOverlay<'_>, config: &EngineConfig) -> Result<Self, OverlayError> {
+        let cluster = config.system_id;
+        let slot_ancestors = config.slot_ancestors.clone();
         let (slots, subscriptions, revisions, replicated) = Default::default();
-        let mut catalog = Self { slots, subscriptions, revisions, cluster, replicated, swept_us: 0 };
+        let mut catalog = Self { slots, subscriptions, revisions, cluster, slot_ancestors, replicated, swept_us: 0 };
         for keys in tables::catalog() {
             let mut outcome = Ok(());
             overlay.visit(&Visit::system(&keys, Values::Read), |entry| {
@@ -66,7 +72,8 @@ impl Catalog {
         let name = |rest| std::str::from_utf8(rest).ok().and_then(|name| name.parse().ok()).ok_or_else(malformed);
         match (key.split_first(), value) {
             (Some((&SLOTS, rest)), Some(value)) => {
-                let slot = Slot::decode(value.clone(), version, self.cluster).ok_or_else(malformed)?;
+                let slot =
+                    Slot::decode(value.clone(), version, self.cluster, &self.slot_ancestors).ok_or_else(malformed)?;
                 let lost = slot.lost;
                 let is_new = slot.is_new;
                 // Most changes only move a slot.

@@ -79,14 +79,20 @@ impl Slot {
         out.into()
     }
 
-    pub(crate) fn decode(mut stored: Bytes, version: Position, cluster: SystemId) -> Option<Self> {
+    pub(crate) fn decode(
+        mut stored: Bytes,
+        version: Position,
+        cluster: SystemId,
+        ancestors: &[SystemId],
+    ) -> Option<Self> {
         let owner = tables::take_system_id(&mut stored)?;
         let subscriber = Some(tables::take_system_id(&mut stored)?).filter(|id| id.get() != 0);
         let advanced = Some(tables::take_position(&mut stored)?).filter(|it| it.lsn.is_valid());
         let (confirmed, is_new) = (advanced.unwrap_or(version), advanced.is_none());
         let flags = stored.try_get_u8().ok()?;
+        let is_own = owner == cluster || (flags & LOGICAL != 0 && ancestors.contains(&owner));
         let lost = match stored.try_get_u8().ok()? {
-            _ if owner != cluster => Some(LossReason::Restored),
+            _ if !is_own => Some(LossReason::Restored),
             0 => None,
             1 => Some(LossReason::WalRemoved),
             2 => Some(LossReason::IdleTimeout),
@@ -156,9 +162,14 @@ mod tests {
         let stored = slot.encode(cluster);
         assert_eq!(stored, [&b"\x01\0\0\0\0\0\0\0\x09"[..], &[0; 19], b"\x03\0\0\x01\0\0\0k"].concat());
         assert_eq!(
-            Slot::decode(stored.clone(), version, cluster),
+            Slot::decode(stored.clone(), version, cluster, &[]),
             Some(Slot { confirmed: version, is_new: true, ..slot })
         );
-        assert_eq!(Slot::decode(stored, version, SystemId::new(2)).unwrap().lost, Some(LossReason::Restored));
+        let lost =
+            |stored, ancestors: &[SystemId]| Slot::decode(stored, version, SystemId::new(2), ancestors).unwrap().lost;
+        assert_eq!(lost(stored, &[]), Some(LossReason::Restored));
+        let logical = Slot { keys: Some(KeySet::default()), ..Slot::default() };
+        assert_eq!(lost(logical.encode(cluster), &[cluster]), None);
+        assert_eq!(lost(Slot::default().encode(cluster), &[cluster]), Some(LossReason::Restored));
     }
 }

@@ -66,7 +66,7 @@ async fn a_standby_with_all_wal_is_identical_to_the_primary() {
     let value = "x".repeat(100_000);
     for number in 0..25 {
         let key = format!("key-{number}");
-        let ops = vec![put(&key, &value), delete(&key), put(&key, &number.to_string())];
+        let ops = vec![put(&key, &number.to_string()), delete(&key), put(&key, &value)];
         commit(&primary, Commit { request_id: request(number), ..local(ops) }).await.unwrap();
         replicate(&primary, &standby);
     }

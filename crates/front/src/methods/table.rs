@@ -219,6 +219,7 @@ pub(super) const ROWS: &[(&str, Method)] = &[
     ("/understudy.v1.Cluster/ShowSettings", CLUSTER.fields(Shape::Flat)),
     ("/understudy.v1.Cluster/SetSettings", CLUSTER.fields(Shape::Flat).change()),
     ("/understudy.v1.Members/Admit", CLUSTER.change()),
+    ("/understudy.v1.Members/SetVote", CLUSTER.change()),
     ("/understudy.v1.Verification/Verify", CLUSTER.stream()),
     ("/understudy.v1.Verification/Reseed", CLUSTER.change()),
     ("/understudy.v1.Sites/Demote", OPERATOR.change()),

@@ -132,7 +132,8 @@ impl Agent {
         let since_phase = now.saturating_duration_since(self.orders.phase_since);
         let Some(entry) = self.cluster.primary() else { return since_phase };
         if entry.node == self.node.me.node_id {
-            return if self.role.primary().is_some() { Duration::ZERO } else { since_phase };
+            // The promoted process hears itself, also while it opens its timeline.
+            return if entry.incarnation == self.node.me.incarnation { Duration::ZERO } else { since_phase };
         }
         let heartbeat = self.table.heard(entry.node, now);
         let wal = self.role.standby().and_then(|standby| standby.received_ago(entry.node, now));

@@ -78,7 +78,6 @@ pub async fn keep(control: Control, me: NodeId, mut wanted: watch::Receiver<Tags
 #[cfg(test)]
 mod tests {
     use understudy_rules::state::{Member, MemberKind};
-    use understudy_types::ClusterVersion;
 
     use super::*;
 
@@ -114,8 +113,8 @@ mod tests {
     }
 
     #[test]
-    fn newer_tags_are_proposed_when_every_member_can_read_them() {
-        let mut state = state();
+    fn all_tags_are_proposed() {
+        let state = state();
         let tags = Tags {
             site: "east".to_owned(),
             upstream: "b".parse().ok(),
@@ -123,8 +122,6 @@ mod tests {
             etcd_url: "http://a:2379".to_owned(),
             ..state.members[&ME].tags.clone()
         };
-        assert_eq!(plan(&tags, ME, &state), None);
-        state.version = ClusterVersion::NEWEST;
         let Some(Command::Retag { tags: proposed, .. }) = plan(&tags, ME, &state) else { panic!("not proposed") };
         assert_eq!(proposed, tags);
     }
@@ -147,8 +144,6 @@ mod tests {
             rewind: None,
         };
         state.election = Some(election);
-        assert_eq!(planned((1, true), &state), None);
-        state.version = ClusterVersion::NEWEST;
         assert_eq!(planned((1, true), &state), Some((1, true)), "the election may need them");
         assert_eq!(planned((1, true), &ClusterState::default()), None, "the node is not a member");
     }

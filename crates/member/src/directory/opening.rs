@@ -151,7 +151,9 @@ impl Data {
     pub async fn open(node: &NodeHandles, system_id: SystemId, segment_size: SegmentSize) -> Result<Self, NodeError> {
         let began = Instant::now();
         let path = node.config.data_dir.join(STORE);
-        let config = EngineConfig { segment_size, ..EngineConfig::new(&node.config.data_dir, system_id) };
+        let slot_ancestors = node.control.state().with(|applied| applied.state.slot_ancestors());
+        let config =
+            EngineConfig { segment_size, slot_ancestors, ..EngineConfig::new(&node.config.data_dir, system_id) };
         let config = config.with_memory(&node.config.memory);
         let MemoryPlan { block_cache_bytes, write_buffer_bytes, .. } = node.config.memory;
         let open_files_max = node.config.store_files_max;

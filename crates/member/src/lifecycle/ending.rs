@@ -143,14 +143,12 @@ pub(super) async fn end_segment(node: &NodeHandles) -> Result<Position, Failure>
 }
 
 /// Returns how many bytes of WAL stay unarchived because this server stops. That is zero unless it is the last primary.
-pub async fn archive_before_stop(node: &NodeHandles) -> u64 {
+pub(super) async fn archive_before_stop(node: &NodeHandles) -> u64 {
     if !node.view.with(|view| must_archive(view)) {
         return 0;
     }
 
-    node.mesh.lifecycle.own_fence.send_replace(Some(Fence::Stopping));
     let archiving = async {
-        until(node, |view| view.fence.is_some() || view.primary_of.is_none()).await;
         let Some(engine) = node.view.with(|view| view.engine.clone()) else { return };
         let has_commits = node.view.with(|view| left(view)) > 0;
         if has_commits
@@ -173,7 +171,7 @@ pub async fn archive_before_stop(node: &NodeHandles) -> u64 {
     bytes
 }
 
-fn must_archive(view: &NodeView) -> bool {
+pub(super) fn must_archive(view: &NodeView) -> bool {
     let has_ended = view.cluster.demotion.is_some_and(|demotion| demotion.end.is_some());
     view.archive.is_some() && !has_ended && view.cluster.primary().is_some_and(|primary| primary.node == view.me)
 }
@@ -187,6 +185,6 @@ fn left(view: &NodeView) -> u64 {
     safe.saturating_since(from) + engine.wal().end().lsn.saturating_since(engine.safe().get())
 }
 
-async fn until(node: &NodeHandles, condition: impl Fn(&NodeView) -> bool) {
+pub(super) async fn until(node: &NodeHandles, condition: impl Fn(&NodeView) -> bool) {
     drop(node.view.subscribe().wait_for(|view| condition(view)).await);
 }

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use understudy_backup::new_cluster;
-use understudy_backup::repository::lifecycle::{LivenessNote, Outcome, READ_INTERVAL, SEEN_INTERVAL, announce, rivals};
+use understudy_backup::repository::lifecycle::{
+    LifecycleNotes, LivenessNote, Outcome, READ_INTERVAL, SEEN_INTERVAL, announce, rivals,
+};
 use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_rules::lifecycle::{Fence, Successor, SuccessorKind};
 use understudy_rules::settings::{ArchiveMode, Settings};
 use understudy_rules::state::ClusterState;
 use understudy_types::{SystemId, WatchExt, WatchReceiverExt, command_for, unix_ms};
 
-use super::{ending, overlap};
+use super::{claims, ending, overlap};
 use crate::mesh::foreign::is_self_or_ancestor;
 use crate::node::NodeHandles;
 use crate::tasks::Task;
@@ -153,10 +155,13 @@ async fn keep_current(node: Arc<NodeHandles>) {
         let exchanging = async {
             let Some(repository) = &repository else { return std::future::pending().await };
             let mut last = LastExchange::default();
+            let mut failing_since = None;
             loop {
-                // The archiver and the check of the repository report a repository that is away.
-                if let Err(error) = exchange(&node, repository, &mut last).await {
-                    tracing::debug!(%error, "cannot read or write the fate of the cluster");
+                // The archiver and the check of the repository report one that takes no writes.
+                if let Some(lifecycle) = claims::read(&node, repository, &mut failing_since).await
+                    && let Err(error) = write_news(&node, repository, &lifecycle, &mut last).await
+                {
+                    tracing::debug!(%error, "cannot write the fate of the cluster");
                 }
                 sleep(READ_INTERVAL).await;
             }
@@ -166,6 +171,7 @@ async fn keep_current(node: Arc<NodeHandles>) {
             () = async { drop(views.wait_for(|view| subject(view) != before).await) } => {}
         }
 
+        node.problems.clear(Task::Claims);
         let seen = views.with(|view| liveness_note(view)).filter(|seen| seen.archive_url != before.1);
         if let Some((left, seen)) = repository.zip(seen) {
             tokio::spawn(timeout(MOVE_NOTE_MAX, note_move(Arc::clone(&node), left, state, seen)));
@@ -213,10 +219,13 @@ struct LastExchange {
     stray_demotion: Option<u64>,
 }
 
-async fn exchange(node: &NodeHandles, repository: &Repository, last: &mut LastExchange) -> Result<(), RepositoryError> {
-    let lifecycle = repository.lifecycle().await?;
-    node.mesh.lifecycle.learn(lifecycle.successors.all());
-
+/// Tells the repository what its notes in `lifecycle` lack.
+async fn write_news(
+    node: &NodeHandles,
+    repository: &Repository,
+    lifecycle: &LifecycleNotes,
+    last: &mut LastExchange,
+) -> Result<(), RepositoryError> {
     let applied = node.control.state().get();
     let state = &applied.state;
     // A demotion is noted before it is proposed, for a generation that is at most its number.
@@ -253,7 +262,7 @@ async fn exchange(node: &NodeHandles, repository: &Repository, last: &mut LastEx
         repository.note_successor(successor.system_id, successor.successor_kind).await?;
     }
     if let Some(seen) = seen {
-        repository.note_seen(&lifecycle, &seen).await?;
+        repository.note_seen(&seen).await?;
         last.seen = Some((Instant::now(), state.settings.clone()));
     }
     Ok(())

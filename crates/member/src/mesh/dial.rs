@@ -24,6 +24,8 @@ use super::{Link, MeshEvent, MeshHandles, REMOVED_HEADER, SUCCESSOR_HEADER};
 /// moment, and only a refused connection shows that it has ended.
 /// The longest pause is short so that a node that returns is detected quickly.
 const BACKOFF: Backoff = Backoff::from_millis(5, 50);
+/// Nothing waits for a non-voter, so one that stays away is dialed less and less often.
+const NON_VOTER_BACKOFF: Backoff = Backoff::from_millis(90, 1_000).growing_by_half();
 
 /// Keeps a heartbeat stream to `peer` open until `stop` is cancelled.
 pub fn spawn_dialer(handles: MeshHandles, peer: NodeId, address: String, stop: CancellationToken) {
@@ -49,6 +51,7 @@ struct Dialer {
 impl Dialer {
     async fn run(&mut self) {
         let mut backoff = BACKOFF;
+        let mut non_voter_backoff = NON_VOTER_BACKOFF;
         loop {
             self.is_answered = false;
             let link = match self.connect().await {
@@ -68,8 +71,12 @@ impl Dialer {
             // once that the process has ended. A node that accepts connections but answers no heartbeat gets a pause.
             if self.is_answered {
                 backoff = BACKOFF;
+                non_voter_backoff = NON_VOTER_BACKOFF;
             } else {
-                tokio::time::sleep(backoff.next_pause().max(self.spacing())).await;
+                // Only the heartbeats to a non-voter are spaced.
+                let spacing = self.spacing();
+                let backoff = if spacing.is_zero() { &mut backoff } else { &mut non_voter_backoff };
+                tokio::time::sleep(backoff.next_pause().max(spacing)).await;
             }
         }
     }

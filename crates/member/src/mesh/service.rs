@@ -212,6 +212,9 @@ impl Mesh for MeshService {
 
 #[cfg(test)]
 mod tests {
+    use understudy_rules::health::observation::NodeReport;
+    use understudy_types::ClusterVersion;
+
     use super::super::exchange::tests::{handles, heartbeat, open_filter, voter_state};
     use super::*;
 
@@ -252,7 +255,10 @@ mod tests {
             confirm_timeline: understudy_types::TimelineId::new(2),
             voters_version: 4,
             report_seq: 1,
-            report: Some(std::sync::Arc::default()),
+            report: Some(std::sync::Arc::new(NodeReport {
+                newest_version: ClusterVersion::NEWEST,
+                ..NodeReport::default()
+            })),
             ..Default::default()
         };
         let (sent_by_one, sent_by_two) =

@@ -19,6 +19,7 @@ use understudy_types::{ClusterVersion, SegmentSize, SystemId, WatchExt};
 use super::{NodeConfig, NodeObserver};
 use crate::agent::upstream::Upstream;
 use crate::directory::vanish::WatchedPaths;
+use crate::lifecycle::last_wal::LeftBehind;
 use crate::machine::Machine;
 use crate::mesh::admission::PeerFilter;
 use crate::mesh::confirmer::Confirmer;
@@ -51,8 +52,8 @@ pub struct NodeHandles {
     pub promoter: Promoter,
     /// Set when the server begins to stop.
     pub stop_order: watch::Sender<Option<StopOrder>>,
-    /// Set when the stopping server has archived what it can: the bytes of WAL that are left.
-    pub unarchived_at_stop: watch::Sender<Option<u64>>,
+    /// Set when the stopping server has sent and archived what it can.
+    pub left_behind: watch::Sender<Option<LeftBehind>>,
     /// Locked for writing until an order to stop is accepted or refused. Meanwhile this node tells others that it stops.
     pub checking_stop: RwLock<()>,
     /// Locked during a switchover.

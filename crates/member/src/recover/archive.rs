@@ -7,8 +7,9 @@ use understudy_backup::archive::ArchiveLocation;
 use understudy_backup::reading::{ArchiveError, ArchivedHistory, archived_after};
 use understudy_backup::repository::{Conflict, Repository, RepositoryError};
 use understudy_backup::restore::{REPLAY_RETENTION, ReachableEnd, RestoreError, catch_up_with_received};
-use understudy_engine::Engine;
+use understudy_engine::{Engine, RetentionSettings};
 use understudy_rules::access::Access;
+use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, HistoryEntry, timeline_history};
 use understudy_types::{Lsn, SegmentSize, TimelineHistory};
 
@@ -144,8 +145,8 @@ impl OldArchive {
         (archive, gain)
     }
 
-    /// Replays what is archived after the WAL of `engine`, whose data lies on `history`.
-    pub async fn replay(&self, engine: &Engine, history: &[HistoryEntry]) -> ArchiveGain {
+    /// Replays what is archived after the WAL of `engine`, whose data lies on `history`. The slots keep their WAL by `settings`.
+    pub async fn replay(&self, engine: &Engine, history: &[HistoryEntry], settings: &Settings) -> ArchiveGain {
         if history.len() < self.history.len() && !self.archives.is_empty() {
             let problem =
                 "this node has applied commits that a failover took back, so the archive does not fit its data";
@@ -153,7 +154,8 @@ impl OldArchive {
         }
         let (archive, gain) = self.furthest(engine.wal().end().lsn, engine.wal().segment_size()).await;
         let Some(archive) = archive.filter(|_| gain.until.is_some()) else { return gain };
-        engine.set_retention(REPLAY_RETENTION);
+        let max_slot_wal_keep_size_bytes = settings.max_slot_wal_keep_size_bytes;
+        engine.set_retention(RetentionSettings { max_slot_wal_keep_size_bytes, ..REPLAY_RETENTION });
         let replayed = catch_up_with_received(engine, archive.clone(), Arc::new(self.timelines())).await;
         ArchiveGain { problem: replayed.as_ref().err().map(RestoreError::without_advice).or(gain.problem), ..gain }
     }

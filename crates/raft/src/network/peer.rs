@@ -242,7 +242,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(std::iter::repeat(timing::BACKOFF)))
+        let PeerLink { network, target, .. } = self.line.clone();
+        let mut growing = timing::NON_VOTER_BACKOFF;
+        let pause = move || if network.is_non_voter(target) { growing.next_pause() } else { timing::BACKOFF };
+        Some(Backoff::new(std::iter::repeat_with(pause)))
     }
 }
 

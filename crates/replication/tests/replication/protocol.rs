@@ -54,7 +54,7 @@ impl RawStandby {
 
 fn start(timeline: u32, start_lsn: Lsn) -> internal::Start {
     internal::Start {
-        restores_zeros: false,
+        restores_zeros: true,
         system_id: SYSTEM.get(),
         wal_format_version: FORMAT.version,
         segment_size: SIZE.get(),
@@ -332,6 +332,7 @@ fn encode(message: &internal::FromStandby) -> Bytes {
     field(5, 1, &start.incarnation.to_le_bytes());
     field(6, 0, &varint(u64::from(start.timeline)));
     field(7, 0, &varint(start.start_lsn));
+    field(10, 0, &[1]);
     let mut whole = vec![1 << 3 | 2];
     whole.extend(varint(body.len() as u64));
     whole.extend(body);

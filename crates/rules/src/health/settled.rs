@@ -22,7 +22,7 @@ pub fn check(state: &ClusterState, nodes: &Assessment) -> Result<(), String> {
         return Err(handicap.describe(&mine.report));
     }
     if state.leaving == Some(me) {
-        return Err("this node is being removed".to_owned());
+        return Err("this node is leaving the voters".to_owned());
     }
     if state.joining == Some(me) || !(state.present_voters().contains(&me) || state.is_non_voter(me)) {
         return Err("this node is not a voter yet".to_owned());

@@ -76,7 +76,8 @@ pub fn plan(state: &ClusterState, nodes: &Assessment, applicant: &Applicant) -> 
     let predecessor = state.members.iter().find(|(_, member)| member.name == name && member.address == address);
     let command = match predecessor {
         Some((old, member)) if mode == JoinMode::AutoReplace => {
-            if member.kind != kind {
+            // Whether a member with data votes is up to the cluster's record.
+            if member.kind.has_data() != kind.has_data() {
                 return Err(Obstacle::OtherKind { name, kind: member.kind });
             }
             check_dispensable(state, nodes, *old, name)?;
@@ -96,7 +97,7 @@ fn check_dispensable(state: &ClusterState, nodes: &Assessment, old: NodeId, name
     if let Some(leaving) = state.leaving
         && !state.is_non_voter(old)
     {
-        return Err(Obstacle::Rejected(Rejection::Leaving { name: state.name_of(leaving) }));
+        return Err(Obstacle::Rejected(Rejection::leaving(state, leaving)));
     }
     if nodes.all_running().any(|(listener, _)| nodes.hears(listener, old)) {
         return Err(Obstacle::StillAnswers { name });

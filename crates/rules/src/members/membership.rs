@@ -48,7 +48,8 @@
 //! does not, like the third voter or the replacement of one of three, becomes a voter before it has its data, because
 //! from then on the cluster tolerates the loss of one more node.
 //!
-//! A **non-voter** only becomes a learner of Raft, and is forgotten after its removal.
+//! A **non-voter** only becomes a learner of Raft, and is forgotten after its removal. It gets a vote by the steps of a join. A
+//! voter loses its vote by the steps of a removal, except that DropMember leaves it as a non-voter.
 //!
 //! The steps can be repeated, by any leader, and end when the cluster state and Raft agree.
 
@@ -106,7 +107,7 @@ pub fn next_step(state: &ClusterState, raft: &RaftMembers, nodes: &Assessment) -
         return Some(MembershipStep::Forget(removed));
     }
     // A configuration change that a predecessor left unfinished comes first.
-    if let Some(node) = state.leaving.filter(|node| state.members.contains_key(node) && !raft.is_joint) {
+    if let Some(node) = state.next_to_drop().filter(|_| !raft.is_joint) {
         let command = Command::DropMember { generation: state.generation, node };
         return may_drop(node, state, nodes).then_some(MembershipStep::Propose(Box::new(command)));
     }

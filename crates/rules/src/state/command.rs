@@ -23,6 +23,9 @@
 //! | RemoveMember | while no other node is joining and no election is in progress, if the others can go on without the node |
 //! | DropMember | for the leaving node, as ClearDamage |
 //! | FinishRemoval | after DropMember |
+//! | SetVote | giving a vote as AddMember, taking it as RemoveMember; not for a witness |
+//! | BeginSwap | with a sole voter, for a non-voter that can be promoted |
+//! | EndSwap | during a swap, while no election is in progress |
 //! | AdmitName | unless the member with this name is being removed |
 //! | SetAddress | if no other member has the address |
 //! | Retag | if a member stays eligible; `no_sync` only off the sync list |
@@ -37,7 +40,7 @@
 //! | At | like the command that it wraps |
 //! | RaiseVersion | to a higher version |
 //!
-//! ReplaceMember and RemoveMember cancel an earlier removal, unless its DropMember was applied already.
+//! ReplaceMember, RemoveMember and the taking of a vote cancel an earlier removal, unless its DropMember was applied already.
 //!
 //! Members may run different binaries. An older binary cannot decode a new command and rejects a new setting, so both
 //! are proposed only when the cluster version allows it ([`Command::check_version`]). For the same reason, a change of
@@ -47,6 +50,7 @@ mod apply;
 mod members;
 mod rejection;
 mod versions;
+mod votes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -169,7 +173,13 @@ pub enum Command {
     },
     /// An operator removes a member. The primary then takes the member off the sync list, and DropMember follows.
     RemoveMember { generation: Generation, node: NodeId },
-    /// The leaving node stops being a member and a voter. Proposed by the Raft leader only: see
+    /// An operator gives a non-voter a vote, or takes the vote from a standby. The steps of a join or of a removal follow.
+    SetVote { generation: Generation, node: NodeId, votes: bool },
+    /// The primary, which is the sole voter, gives a vote to the spare to which it is going to switch over.
+    BeginSwap { generation: Generation, spare: NodeId },
+    /// Takes the vote of the node that is not the primary, whether the switchover has happened or not.
+    EndSwap { generation: Generation },
+    /// The leaving node stops being a voter, and also a member unless it stays. Proposed by the Raft leader only: see
     /// [`crate::members::membership`].
     DropMember { generation: Generation, node: NodeId },
     /// Ends a removal: the primary now uses the voters without `node`, so the next membership change may begin.

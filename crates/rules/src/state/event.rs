@@ -46,6 +46,14 @@ pub fn describe(before: &ClusterState, after: &ClusterState, command: &Command) 
         Command::AddMember { node, address, .. } => format!("{} was added, at {address}", name(node)),
         Command::AddVoter { node, .. } => format!("{} votes now", name(node)),
         Command::RemoveMember { node, .. } => format!("an operator removes {}", name(node)),
+        Command::SetVote { node, votes: true, .. } => format!("an operator gives {} a vote", name(node)),
+        Command::SetVote { node, votes: false, .. } => format!("an operator takes the vote from {}", name(node)),
+        Command::BeginSwap { spare, .. } => format!("the spare {} gets a vote, in order to take over", name(spare)),
+        Command::EndSwap { .. } => match after.leaving {
+            Some(node) => format!("{} gives up its vote, and will be the spare", name(&node)),
+            None => "both nodes keep their votes, because the cluster needs them".to_owned(),
+        },
+        Command::DropMember { node, .. } if after.is_non_voter(*node) => format!("{} is a non-voter now", name(node)),
         Command::DropMember { node, .. } => format!("{} is not a member any more", name(node)),
         Command::AdmitName { name, .. } => {
             return before.is_removed_name(name).then(|| format!("an operator lets {name} join again"));

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What a member is there for. The kind is fixed when the member joins.
+/// What a member is there for. A witness stays one; the others change their kind when a vote is given or taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(from = "KindFlags", into = "KindFlags")]
 pub enum MemberKind {
@@ -13,7 +13,7 @@ pub enum MemberKind {
     Regular,
     /// Votes, and holds no data.
     Witness,
-    /// Holds data, and never votes. Nothing waits for it, but its WAL, its seal and its marks count (INV-NON-VOTER).
+    /// Holds data, and has no vote. Nothing waits for it, but its WAL, its seal and its marks count (INV-NON-VOTER).
     NonVoter,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! Most clusters replay their Raft log from its beginning at every start, so [`apply`](super::command::apply) must treat each
 //! old command as the release did that wrote it. Otherwise a command that was rejected would be accepted, the generation would
-//! shift, and all later promotions would be rejected as stale. So no line here may change or go, although no cluster runs at these
-//! versions any more.
+//! shift, and all later promotions would be rejected as stale. So no line here may change or go, although no cluster runs at most of
+//! these versions any more.
 
 use understudy_types::ClusterVersion;
 
@@ -22,6 +22,10 @@ pub(crate) enum Since {
     BackupChecks,
     /// The timeline history has a field for restores and accepted losses.
     Rewinds,
+    /// A switchover to the spare of a sole voter can be scheduled.
+    Swaps,
+    /// A cluster that replaces another one leaves out the numbers of that one's next timelines.
+    TimelineGap,
 }
 
 impl Since {
@@ -33,6 +37,7 @@ impl Since {
             Self::StrictRights => 9,
             Self::SkippedTimelines | Self::BackupChecks => 10,
             Self::Rewinds => 11,
+            Self::Swaps | Self::TimelineGap => 13,
         };
         version.get() >= first
     }

@@ -33,6 +33,9 @@ pub struct Rewind {
     pub source: String,
     /// `None` if the revisions of etcd's API come from the clock.
     pub bump: Option<RevisionBump>,
+    /// The logical slots of `parent` go on in the new cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_slots: bool,
 }
 
 impl Rewind {
@@ -56,7 +59,7 @@ impl Rewind {
             let (source, rest) = reason.strip_prefix(begin)?.rsplit_once(before_id).unwrap_or_default();
             let parent = rest.split([',', ';', ' ']).next().and_then(|id| id.parse().ok());
             let bump = reason.rsplit_once(BUMPED).and_then(|(_, number)| number.parse().ok());
-            Some(Self { cause, parent, source: source.to_owned(), bump })
+            Some(Self { cause, parent, source: source.to_owned(), bump, keeps_slots: false })
         };
         stored
             .cloned()
@@ -81,7 +84,8 @@ mod tests {
             (Cause::Recovery, "5", format!("{recovered}; revisions bumped by 5")),
         ] {
             let source = "a, cluster b".to_owned();
-            let rewind = Rewind { cause, parent: Some(SystemId::new(7)), source, bump: bump.parse().ok() };
+            let rewind =
+                Rewind { cause, parent: Some(SystemId::new(7)), source, bump: bump.parse().ok(), keeps_slots: false };
             assert_eq!(rewind.reason("0/100"), text);
             assert_eq!(Rewind::of(None, &text).as_ref(), Some(&rewind));
             assert_eq!(Rewind::of(Some(&rewind), "other words"), Some(rewind));

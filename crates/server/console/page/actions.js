@@ -58,11 +58,23 @@ function confirm(title, verb, describe, run) {
   dialog.showModal();
 }
 
+/**
+ * The members to which the primary can switch over now. A sole voter swaps its role with a spare.
+ * @param {StatusResponse} status
+ */
+export function successorsOf({ members }) {
+  const hasSoleVoter = members.filter((member) => !member.non_voter).length === 1;
+  const streaming = members.filter((member) => member.role === "standby" && member.state === "streaming");
+  return streaming.filter((member) => (hasSoleVoter ? member.non_voter : member.failover_priority > 0)).sort(byName);
+}
+
 /** @param {StatusResponse} status */
-export function switchOver({ primary: from, timeline, members }) {
-  const able = members.filter((member) => member.role === "standby" && member.failover_priority > 0);
-  const names = able.sort(byName).flatMap((member) => (member.state === "streaming" ? member.name : []));
-  let to = "";
+export function switchOver(status) {
+  const { primary: from, timeline } = status;
+  const able = successorsOf(status);
+  const names = able.map((member) => member.name);
+  const spare = able.find((member) => member.non_voter);
+  let to = spare?.name ?? "";
   /** @param {() => void} draw */
   const describe = (draw) => [
     h(
@@ -72,7 +84,7 @@ export function switchOver({ primary: from, timeline, members }) {
       h(
         "select",
         { oninput: (event) => ((to = typed(event)), draw()) },
-        h("option", { value: "" }, "The best standby"),
+        !spare && h("option", { value: "" }, "The best standby"),
         names.map((name) => h("option", { value: name }, name)),
       ),
     ),
@@ -80,7 +92,7 @@ export function switchOver({ primary: from, timeline, members }) {
       "p",
       {},
       `${from} will stop taking writes, and ${to || "the best standby"} will become the primary on a new timeline. `,
-      `Writes pause for a moment, and no commit is lost. ${from} continues as a standby.`,
+      `Writes pause for a moment, and no commit is lost. ${from} continues as ${spare ? "the spare" : "a standby"}.`,
     ),
   ];
   confirm("Switch over", "Switch over", describe, async () => {

@@ -13,7 +13,7 @@ const SPECIAL = {
   2: { sync_state: "quorum", raft_role: "leader" },
   3: { sync_state: "quorum" },
   4: { role: "witness", state: "running", sync_state: "" },
-  5: { relayed: true, upstream: "db-2" },
+  5: { relayed: true, upstream: "db-2", non_voter: true, failover_priority: 0 },
   6: { state: "delayed", data_age_ms: 3_600_000, apply_delay_ms: 3_600_000 },
   17: { state: "unreachable", problem: HOSTILE },
   23: { state: "catchup", lag_bytes: 3 << 28 },
@@ -118,6 +118,7 @@ await inBrowser(async (open) => {
   assert.equal(await page.locator(".topology .node").count(), 50);
   assert.equal(await page.locator(".sites > li").count(), SITES.length);
   await sees(page, ".chips li", "db-42", "seeding 37 %");
+  await sees(page, ".chips li", "db-5", "non-voter, via db-2");
   await sees(page, ".chips li", "db-23", "768 MiB", "catching up");
   await sees(page, ".sites .problem", HOSTILE);
   await sees(page, panel("If a site were lost now"), "at risk", HOSTILE, "no commit is lost");

@@ -167,6 +167,10 @@ impl v1::members_server::Members for ClusterService {
     ) -> Result<Response<v1::AdmitMemberResponse>, Status> {
         Ok(Response::new(self.admin.admit_member(&caller(&request)?, request.into_inner()).await?))
     }
+
+    async fn set_vote(&self, request: Request<v1::SetVoteRequest>) -> Result<Response<v1::SetVoteResponse>, Status> {
+        Ok(Response::new(self.admin.set_vote(&caller(&request)?, request.into_inner()).await?))
+    }
 }
 
 #[understudy_macros::grpc_service]

@@ -196,6 +196,7 @@ impl v1::slots_server::Slots for SlotsService {
         let sources = subscriptions.map(|it| it.source.to_string()).collect();
         Ok(Response::new(v1::ListSlotsResponse {
             sources,
+            continues: self.database.view().cluster.slot_ancestors().iter().map(ToString::to_string).collect(),
             slots: reports.into_iter().map(|report| slot_to_wire(report, now_us)).collect(),
             system_id: self.own_system_id(),
             position: Some(position.into()),

@@ -128,3 +128,8 @@ fn a_non_voter_does_not_confirm_a_primary() {
 fn a_non_voter_does_not_acknowledge_a_commit() {
     play(Scene::OnlyNonVoterStreams);
 }
+
+#[test]
+fn the_only_standby_with_a_commit_keeps_its_vote() {
+    play(Scene::VoteOfOnlyCopy);
+}

@@ -23,7 +23,6 @@ pub struct State {
 /// The two fencing tokens of one holder.
 #[derive(Debug, Clone, Copy)]
 pub struct Tokens {
-    pub lsn: u64,
     pub revision: u64,
 }
 
@@ -31,8 +30,9 @@ impl Tokens {
     pub async fn next(site: &Site) -> Result<Self> {
         let command = ["lock", "job", "--", "printenv", "UNDERSTUDY_FENCING_TOKEN", "UNDERSTUDY_FENCING_REVISION"];
         let printed = at(&site.cluster, &command).await?;
-        let (lsn, revision) = printed.trim().split_once('\n').context("two tokens")?;
-        Ok(Self { lsn: lsn.parse()?, revision: revision.parse()? })
+        let (token, revision) = printed.trim().split_once('\n').context("two tokens")?;
+        assert_eq!(token, revision);
+        Ok(Self { revision: revision.parse()? })
     }
 }
 

@@ -155,7 +155,7 @@ impl<'a, 'site> Stage<'a, 'site> {
         let url = self.here.archive_url();
         let dir = next.cluster.data_dir(FIRST).display().to_string();
         let source = ["--from", &url, "--system-id", &system_id, "--archive-key-file", &self.here.key_file()];
-        understudy(&[&["restore", "--to-name", "good", "--data-dir", &dir], &source[..]].concat()).await?;
+        understudy(&[&["restore", "--replace", "--to-name", "good", "--data-dir", &dir], &source[..]].concat()).await?;
         next.cluster.start_node(FIRST)?;
         self.move_to(next, &slot, "discard").await
     }
@@ -179,7 +179,7 @@ impl<'a, 'site> Stage<'a, 'site> {
         let remaining = vec![self.application_there().await?];
         under_load(remaining, async {
             self.here.perish().await?;
-            next.run_at(next.cluster.address(FIRST), "promote").await?;
+            next.run_at(next.cluster.address(FIRST), "promote --replace").await?;
             self.move_to(next, &slot, "keep").await
         })
         .await

@@ -63,7 +63,8 @@ async fn restores_and_the_promotion_of_a_copy_use_no_revision_again() -> Result<
     let stale = RangeRequest { serializable: true, ..get("a") };
     let found = wait::until("the copy", async || Ok(copied.range(stale.clone()).await.ok())).await?;
     assert_eq!(found.into_inner().kvs[0].mod_revision, kept);
-    understudy(&["--endpoints", copy.address("s"), "--timeout", "60s", "promote"]).await?;
+    understudy(&["--endpoints", copy.address("s"), "--timeout", "60s", "promote", "--replace", "--allow-data-loss"])
+        .await?;
     let mut lost = check_rewind(&copy, "s", kept, write(&mut kv, "a", "lost").await?).await?;
     copy.finish().await?;
 
@@ -72,8 +73,19 @@ async fn restores_and_the_promotion_of_a_copy_use_no_revision_again() -> Result<
     for _ in 0..2 {
         let mut restored = one_node_elsewhere(&[])?;
         let dir = restored.data_dir("s").display().to_string();
-        understudy(&["restore", "--from", &url, "--system-id", &system_id, "--data-dir", &dir, "--to-name", "good"])
-            .await?;
+        understudy(&[
+            "restore",
+            "--from",
+            &url,
+            "--system-id",
+            &system_id,
+            "--data-dir",
+            &dir,
+            "--to-name",
+            "good",
+            "--copy",
+        ])
+        .await?;
         restored.start_node("s")?;
         lost = check_rewind(&restored, "s", kept, lost).await?;
         restored.finish().await?;
@@ -133,7 +145,7 @@ async fn a_bump_keeps_revisions_short_after_each_kind_of_new_cluster() -> Result
         assert_eq!(check_rewind(&copy, "s", kept, BILLION / 2).await? / BILLION, billions);
 
         copy.stop_node("s").await?;
-        understudy(&["recover", &dir, "--yes", "--bump-revision=5000000000"]).await?;
+        understudy(&["recover", &dir, "--yes", "--copy", "--bump-revision=5000000000"]).await?;
         copy.start_node("s")?;
         let found = wait::until("an answer", async || Ok(client(&copy, "s").range(get("a")).await.ok())).await?;
         assert_eq!(revision(found.into_inner().header) / BILLION, billions + 5);

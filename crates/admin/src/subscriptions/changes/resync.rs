@@ -81,7 +81,8 @@ impl Subscriptions {
             it.name == present.slot.as_str() && it.invalidation_reason() == v1::InvalidationReason::Restored
         };
         // A wrong address, or an empty cluster in the place of the source, must not empty this one (INV-REPAIR).
-        if source != present.source && !listed.slots.iter().any(is_inherited) && asked.is_none() {
+        let descends = listed.continues.contains(&present.source.to_string()) || listed.slots.iter().any(is_inherited);
+        if source != present.source && !descends && asked.is_none() {
             return Err(refused(format!(
                 "cluster {source} is not its source, and lacks the slot that a restored source would have; check --from, \
                  or follow it with `--lost-writes keep`, or with `discard` to remove the copied keys that it lacks"

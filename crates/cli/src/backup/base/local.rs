@@ -13,11 +13,20 @@ use understudy_types::{Lsn, WatchExt};
 
 use super::args::RepositoryArgs;
 use super::progress::BackupProgress;
+use crate::output::print_note;
 
 /// How often the progress is shown.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 impl RepositoryArgs {
+    /// Like [`Self::open`], for a command that only reads. That needs no `--system-id` in a line of replacements.
+    pub async fn open_to_read(&self) -> anyhow::Result<Option<Repository>> {
+        let Some(url) = self.from.as_ref().filter(|_| self.system_id.is_none()) else { return self.open().await };
+        let (repository, choice) = Repository::newest_of_line(url, self.key.encryption(), async |_| true).await?;
+        choice.into_iter().for_each(print_note);
+        Ok(Some(repository))
+    }
+
     /// The repository of `--from`; `None` without this option.
     pub async fn open(&self) -> anyhow::Result<Option<Repository>> {
         let Some(url) = &self.from else { return Ok(None) };

@@ -95,6 +95,7 @@ pub fn all() -> Vec<Call> {
         remove_member: client.remove_member("n0");
         replace_member: client.replace_member("n0", None);
         admit_member: client.admit_member("n3");
+        set_vote: client.set_vote("n0", true);
         set_member_address: client.set_member_address("n0", "n0:7500");
         schedule_switchover: client.schedule_switchover(None, None);
         failover: client.failover(None, false);

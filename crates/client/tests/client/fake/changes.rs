@@ -29,7 +29,7 @@ impl Node {
         request: v1::WatchRequest,
     ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Status>>, Status> {
         let Some(v1::keys::Keys::Prefix(prefix)) = request.keys[0].keys.clone() else { panic!("not a prefix") };
-        let mut world = self.new_world().await?;
+        let mut world = self.world().await;
         if let Some(error) = world.nodes[self.me].read_refusals.pop_front() {
             return Err(error.into());
         }

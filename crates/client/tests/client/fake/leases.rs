@@ -38,7 +38,7 @@ impl Node {
         lease: u64,
         change: impl FnOnce(&mut BTreeMap<LeaseId, usize>, LeaseId) -> bool,
     ) -> Result<(), Status> {
-        let (world, lease) = (self.new_world().await?, LeaseId::new(lease));
+        let (world, lease) = (self.world().await, LeaseId::new(lease));
         if !world.is_primary(self.me) {
             return Err(world.refusal("a lease").into());
         }

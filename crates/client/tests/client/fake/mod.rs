@@ -61,8 +61,6 @@ struct World {
     /// The lease by key.
     leased: BTreeMap<Bytes, u64>,
     slot: slots::Slot,
-    /// The nodes know nothing that came with cluster version 8.
-    is_old: bool,
     /// Each status shows a later position, as if other clients were writing.
     is_busy: bool,
     site: sites::Site,
@@ -343,11 +341,6 @@ impl Cluster {
         self.lock().nodes[node].advertised = Some(address.to_owned());
     }
 
-    /// From now on the nodes know nothing that came with cluster version 8.
-    pub fn run_old_servers(&self) {
-        self.lock().is_old = true;
-    }
-
     pub fn set_busy(&self, is_busy: bool) {
         self.lock().is_busy = is_busy;
     }
@@ -433,11 +426,6 @@ impl Node {
         }
         self.world.lock()
     }
-
-    /// The shared state, for a call that old servers do not know.
-    async fn new_world(&self) -> Result<parking_lot::MutexGuard<'_, World>, Status> {
-        Some(self.world().await).filter(|world| !world.is_old).ok_or_else(|| Status::unimplemented(""))
-    }
 }
 
 #[tonic::async_trait]
@@ -447,7 +435,7 @@ impl kv_server::Kv for Node {
         let number = |value: &[u8]| String::from_utf8_lossy(value).parse::<i64>().expect("a number");
         let v1::TxnRequest { request_id, txn, .. } = request.into_inner();
         let put = {
-            let mut world = self.new_world().await?;
+            let mut world = self.world().await;
             match txn.expect("a transaction").then.remove(0).step {
                 Some(v1::step::Step::Increment(step)) => {
                     let sum = world.data.get(&step.key).map_or(0, |(value, _)| number(value)) + step.by;
@@ -549,7 +537,7 @@ impl kv_server::Kv for Node {
         let position = options.at.unwrap_or(v1::Position { timeline: world.timeline, lsn: world.lsn });
         let within = |key: &Bytes| *key >= request.start && (request.end.is_empty() || *key < request.end);
         let limit = if request.limit == 0 { usize::MAX } else { usize::try_from(request.limit).expect("small") };
-        let (reverse, mut data) = (request.reverse && !world.is_old, Vec::from_iter(&world.data));
+        let (reverse, mut data) = (request.reverse, Vec::from_iter(&world.data));
         if reverse {
             data.reverse();
         }

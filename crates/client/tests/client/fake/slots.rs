@@ -31,7 +31,7 @@ impl Cluster {
 
 impl Node {
     async fn change_slot(&self, change: impl FnOnce(&mut Slot)) -> Result<(), Status> {
-        let mut world = self.new_world().await?;
+        let mut world = self.world().await;
         if !world.is_primary(self.me) {
             return Err(world.refusal("a slot").into());
         }

@@ -21,10 +21,10 @@ use crate::users::{self, regain};
 /// How often a node that has moved looks for other members that have.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Compares the kind that this member has in the cluster with the one that its settings ask for. The cluster's kind stays. A
-/// member with data can do its work with either value of `non_voter`, so that mistake does not keep it down.
+/// Compares the kind that this member has in the cluster with the one that its settings ask for. Whether a member with data votes
+/// is up to the cluster, so the setting `non_voter` counts only when it joins.
 fn check_kind(kind: MemberKind, configured: MemberKind) -> Result<(), NodeError> {
-    if kind == configured {
+    if kind.has_data() == configured.has_data() {
         return Ok(());
     }
 
@@ -32,11 +32,7 @@ fn check_kind(kind: MemberKind, configured: MemberKind) -> Result<(), NodeError>
         "it is {kind}, so start it {}; to change this, remove the member, and let it join again with a new data directory",
         kind.flags()
     );
-    if kind.has_data() != configured.has_data() {
-        return Err(NodeError::CannotJoin { why });
-    }
-    tracing::warn!(%why, "the setting non_voter does not change the kind of this member");
-    Ok(())
+    Err(NodeError::CannotJoin { why })
 }
 
 impl DataOpener {

@@ -26,19 +26,20 @@ pub fn is_fit_to_lead(state: &ClusterState, nodes: &Assessment) -> bool {
 
 /// The node that should lead Raft instead of the observing leader; `None` if the leader should stay.
 ///
-/// - If the leader is being removed: like the next one, or else the primary.
+/// - If the leader is leaving the voters: like the next one, or else the primary.
 /// - If the leader is the open and confirmed primary: a node that hears from the primary and from a majority of voters.
 /// - If the leader has not heard from the primary for half of `primary_timeout`, while a majority of voters heard from
 ///   it within a quarter: one of these voters. The distance between the two limits excludes a primary that froze for
 ///   all nodes.
 ///
-/// A new leader keeps leadership for at least `primary_timeout`. Of several nodes, the one that is least likely to be
+/// A new leader keeps leadership for at least `primary_timeout`. So does any leader during a swap, after which only one node can
+/// lead. Of several nodes, the one that is least likely to be
 /// the next primary is chosen: a node that is not eligible, then the smallest failover_priority, then one on another
 /// site than the primary, then the largest node id.
 pub(super) fn better_leader(state: &ClusterState, nodes: &Assessment, leading_ms: u64) -> Option<NodeId> {
     let timeout_ms = state.settings.primary_timeout_ms;
     let (primary, mine) = (state.primary()?, &nodes.of(nodes.me)?.report);
-    if leading_ms < timeout_ms {
+    if leading_ms < timeout_ms || state.is_swapping {
         return None;
     }
     let voters = state.present_voters();

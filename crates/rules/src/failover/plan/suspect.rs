@@ -116,7 +116,12 @@ pub fn suspect(state: &ClusterState, nodes: &Assessment) -> Option<Suspicion> {
     let Some(primary) = state.primary() else {
         return state.has_majority(|voter| nodes.runs(voter)).then_some(Suspicion::NewCluster);
     };
-    by_own_report(state, nodes, primary)
+    let by_own_report = by_own_report(state, nodes, primary);
+    if state.has_sole_voter() {
+        // It has nobody to give way to, so it gets a new timeline only if it cannot use this one.
+        return by_own_report.filter(|it| matches!(it, Suspicion::Restarted { .. } | Suspicion::FailedToOpen { .. }));
+    }
+    by_own_report
         .or_else(|| replacement(state, nodes, primary.node))
         .or_else(|| by_voters(state, nodes, primary))
         .or_else(|| by_short_timeouts(state, nodes, primary))

@@ -10,6 +10,7 @@ use super::members::{
     replace_member, retag, set_address,
 };
 use super::rejection::{StillCounted, SyncListExclusion};
+use super::votes::{begin_swap, end_swap, give_vote, take_vote};
 use super::{Command, Origin, Outcome, Rejection};
 use crate::access::ChangeError;
 use crate::members::reseed::{self, Reseed};
@@ -19,6 +20,10 @@ use crate::state::event::{self, EVENTS_MAX, Event};
 use crate::state::replay::Since;
 use crate::state::rewind::Rewind;
 use crate::state::{ClusterState, Election, HistoryEntry, Member, MemberKind, Settings, SyncList, timeline_history};
+
+/// The first timeline of a replacement lies this far above the last one of its data. The old cluster may have had later timelines,
+/// and clients bring positions from those. With the same number, they would pass for positions of the new cluster.
+const TIMELINE_GAP: u32 = 1_000;
 
 /// Applies `command` and increments the generation, or rejects it and leaves the state unchanged. The result depends
 /// only on the arguments, so it is the same on every node.
@@ -126,6 +131,18 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
             check_generation(state, *generation)?;
             remove_member(state, *node)
         }
+        Command::SetVote { generation, node, votes } => {
+            check_generation(state, *generation)?;
+            if *votes { give_vote(state, *node) } else { take_vote(state, *node) }
+        }
+        Command::BeginSwap { generation, spare } => {
+            check_generation(state, *generation)?;
+            begin_swap(state, *spare)
+        }
+        Command::EndSwap { generation } => {
+            check_generation(state, *generation)?;
+            end_swap(state)
+        }
         Command::DropMember { generation, node } => {
             check_generation(state, *generation)?;
             drop_member(state, *node)
@@ -158,7 +175,8 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
             check_generation(state, *generation)?;
             if *switchover != state.scheduled_switchover {
                 let to = switchover.as_ref().and_then(|switchover| switchover.to);
-                to.map_or(Ok(()), |node| check_eligible(member(state, node)?))?;
+                let swaps = |node: &NodeId| Since::Swaps.holds_in(state.version) && state.can_swap_with(*node).is_ok();
+                to.filter(|node| !swaps(node)).map_or(Ok(()), |node| check_eligible(member(state, node)?))?;
             }
             Ok(ClusterState { scheduled_switchover: switchover.clone(), ..state.clone() })
         }
@@ -310,7 +328,10 @@ fn continue_from(next: ClusterState, origin: &Origin) -> Result<ClusterState, Re
     if next.members.len() != 1 {
         return Err(bad(format!("a cluster that starts with data has one member, not {}", next.members.len())));
     }
-    let timeline = timeline_history(&origin.history).map_err(|error| bad(error.to_string()))?.latest().next();
+    let latest = timeline_history(&origin.history).map_err(|error| bad(error.to_string()))?.latest();
+    let replaces = origin.predecessor.as_ref().is_some_and(|predecessor| predecessor.successor_kind.is_some());
+    let step = if replaces && Since::TimelineGap.holds_in(next.version) { TIMELINE_GAP } else { 1 };
+    let timeline = TimelineId::new(latest.get().saturating_add(step));
     Ok(ClusterState {
         history: origin.history.clone(),
         former_members: origin.former_members.clone(),

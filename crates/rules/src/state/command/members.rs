@@ -8,7 +8,7 @@ use understudy_types::{NodeId, NodeName, SyncMode, TimelineId, limits};
 use super::Rejection;
 use super::apply::{check_no_election, member, still_counted};
 use crate::state::replay::Since;
-use crate::state::{ClusterState, Member, Tags};
+use crate::state::{ClusterState, Member, MemberKind, Tags};
 
 /// `new` takes over the name of `old`. Rejected if the WAL of `old` is relied on: the sync list shows which nodes have
 /// all acknowledged commits (INV-DURABLE), and the seal of the primary alone allows a promotion. Also rejected while
@@ -33,6 +33,7 @@ pub(super) fn replace_member(
             return Err(Rejection::Joining { name: member(state, joining)?.name.clone() });
         }
         next.leaving = None;
+        next.leaving_stays = false;
     }
     if let Some(why) = still_counted(state, old) {
         return Err(Rejection::StillNeeded { name: former.name, why });
@@ -79,12 +80,7 @@ pub(super) fn add_member(state: &ClusterState, node: NodeId, new: Member) -> Res
 
     let mut next = state.clone();
     if new.kind.gets_vote() {
-        if let Some(leaving) = state.leaving {
-            return Err(Rejection::Leaving { name: state.name_of(leaving) });
-        }
-        if let Some(joining) = state.joining {
-            return Err(Rejection::Joining { name: member(state, joining)?.name.clone() });
-        }
+        check_voters_settled(state)?;
         next.joining = Some(node);
     }
     next.admitted_names.remove(&new.name);
@@ -92,24 +88,44 @@ pub(super) fn add_member(state: &ClusterState, node: NodeId, new: Member) -> Res
     Ok(next)
 }
 
+/// Checks that no change of the voters is in progress.
+pub(super) fn check_voters_settled(state: &ClusterState) -> Result<(), Rejection> {
+    check_no_swap(state)?;
+    if let Some(leaving) = state.leaving {
+        return Err(Rejection::leaving(state, leaving));
+    }
+    match state.joining {
+        Some(joining) => Err(Rejection::Joining { name: member(state, joining)?.name.clone() }),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn check_no_swap(state: &ClusterState) -> Result<(), Rejection> {
+    if state.is_swapping { Err(Rejection::Swapping) } else { Ok(()) }
+}
+
 /// The replacement or removal of another member cancels a removal whose node is still a member. Otherwise it could block all
 /// repairs: it never ends if another member is lost meanwhile, or if the node becomes the primary.
 fn check_nobody_leaves(state: &ClusterState) -> Result<(), Rejection> {
-    let can_cancel = |node: &NodeId| state.members.contains_key(node) && Since::Repairs.holds_in(state.version);
-    let leaving = state.leaving.filter(|node| !can_cancel(node));
-    leaving.map_or(Ok(()), |node| Err(Rejection::Leaving { name: state.name_of(node) }))
+    check_no_swap(state)?;
+    let can_cancel = state.next_to_drop().is_some() && Since::Repairs.holds_in(state.version);
+    state.leaving.filter(|_| !can_cancel).map_or(Ok(()), |node| Err(Rejection::leaving(state, node)))
 }
 
 /// See [`super::Command::RemoveMember`]. Any node that is joining can be removed at any time.
 pub(super) fn remove_member(state: &ClusterState, node: NodeId) -> Result<ClusterState, Rejection> {
     check_no_election(state)?;
-    let leaves = member(state, node)?;
-    if !leaves.kind.gets_vote() {
+    if !member(state, node)?.kind.gets_vote() {
         let mut next = state.clone();
         forget(&mut next, node);
         return Ok(next);
     }
+    Ok(ClusterState { leaving_stays: false, ..begin_leaving(state, node)? })
+}
 
+/// Makes `node` the one that leaves the voters, if the others can go on without it.
+pub(super) fn begin_leaving(state: &ClusterState, node: NodeId) -> Result<ClusterState, Rejection> {
+    let leaves = member(state, node)?;
     if state.leaving == Some(node) {
         return Ok(state.clone());
     }
@@ -146,22 +162,30 @@ pub(super) fn drop_member(state: &ClusterState, node: NodeId) -> Result<ClusterS
         return Err(Rejection::StillNeeded { name: former.name, why });
     }
     let mut next = state.clone();
-    forget(&mut next, node);
+    if !state.leaving_stays {
+        forget(&mut next, node);
+        return Ok(next);
+    }
+
+    if former.voter {
+        next.voters_generation = state.generation.next();
+    }
+    next.members.insert(node, Member { voter: false, kind: MemberKind::NonVoter, ..former });
     Ok(next)
 }
 
 /// See [`super::Command::FinishRemoval`].
 pub(super) fn finish_removal(state: &ClusterState, node: NodeId) -> Result<ClusterState, Rejection> {
     check_no_election(state)?;
-    if state.leaving != Some(node) || state.members.contains_key(&node) {
+    if state.leaving != Some(node) || state.next_to_drop().is_some() {
         return Err(Rejection::NotLeaving { node });
     }
-    Ok(ClusterState { leaving: None, ..state.clone() })
+    Ok(ClusterState { leaving: None, leaving_stays: false, ..state.clone() })
 }
 
 /// See [`super::Command::AdmitName`].
 pub(super) fn admit_name(state: &ClusterState, name: &NodeName) -> Result<ClusterState, Rejection> {
-    if state.member_named(name).is_some_and(|node| state.leaving == Some(node)) {
+    if state.member_named(name).is_some_and(|node| state.leaving == Some(node) && !state.leaving_stays) {
         return Err(Rejection::Leaving { name: name.to_string() });
     }
 

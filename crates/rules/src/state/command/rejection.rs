@@ -7,6 +7,7 @@ use understudy_types::{
 
 use crate::access::ChangeError;
 use crate::settings::SettingError;
+use crate::state::ClusterState;
 
 /// Why a command was rejected. The proposer should read the current state and plan again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -84,7 +85,7 @@ pub enum Rejection {
     /// SetSync has to remove the node from the list first.
     #[error("{name} cannot be tagged no_sync while it is on the sync list")]
     StillListed { name: NodeName },
-    #[error("{name} cannot be removed: no other member can be promoted")]
+    #[error("{name} cannot leave the voters: no other member can be promoted")]
     LastCandidate { name: NodeName },
     #[error("{name} cannot have failover_priority 0 or a delay: no other member can be promoted")]
     NobodyEligible { name: NodeName },
@@ -93,10 +94,18 @@ pub enum Rejection {
     Joining { name: NodeName },
     #[error("{name} is being removed; wait until this has ended")]
     Leaving { name: String },
-    #[error("{name} is the primary, so it cannot be removed; first make a switchover")]
+    #[error("{name} is giving up its vote; wait until this has ended")]
+    LosingVote { name: String },
+    #[error("the primary and its spare are swapping their roles; wait until this has ended")]
+    Swapping,
+    #[error("the roles cannot be swapped: {why}")]
+    CannotSwap { why: String },
+    #[error("{name} is a witness, and has nothing but its vote; remove it instead")]
+    WitnessMustVote { name: NodeName },
+    #[error("{name} is the primary, so it cannot leave the voters; first make a switchover")]
     PrimaryCannotLeave { name: NodeName },
     #[error(
-        "with sync_mode = required, commits need {acks} standbys, so {name} cannot be removed; add another node first"
+        "with sync_mode = required, commits need {acks} standbys, so {name} cannot leave the voters; add another node first"
     )]
     StandbyNeeded { name: NodeName, acks: u32 },
     #[error("node {node} is not being removed")]
@@ -165,6 +174,12 @@ impl std::fmt::Display for StillCounted {
 }
 
 impl Rejection {
+    /// Another change has to wait for `node`, which is leaving the voters.
+    pub(crate) fn leaving(state: &ClusterState, node: NodeId) -> Self {
+        let name = state.name_of(node);
+        if state.leaving_stays { Self::LosingVote { name } } else { Self::Leaving { name } }
+    }
+
     pub(super) fn too_many_members(count: usize) -> Self {
         Self::BadBootstrap { why: format!("{count} members, at most {} are allowed", limits::MEMBERS_MAX) }
     }

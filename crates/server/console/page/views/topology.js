@@ -91,8 +91,9 @@ function tree(others) {
 
 /** @param {MemberStatus} member */
 function chip(member) {
-  const role = isSync(member) ? "sync" : member.relayed ? `via ${member.upstream}` : kindOf(member);
-  const remark = toneOf(member) === "good" && member.state !== "delayed" ? role : condition(member);
+  const role = isSync(member) ? "sync" : member.relayed && `via ${member.upstream}`;
+  const isCalm = toneOf(member) === "good" && member.state !== "delayed";
+  const remark = [kindOf(member), isCalm ? role : condition(member)].filter(Boolean).join(", ");
   const node = h(
     `div.node.${toneOf(member)}`,
     { "data-key": member.name, title: member.name },

@@ -200,7 +200,7 @@ async fn restore(session: &mut Session) -> Result<()> {
     session.observe(&["status --endpoints RESTORED"]).await?;
     session.scrape("/metrics of a paused restore", "restored").await?;
 
-    session.run(&["promote --endpoints RESTORED", "slot list --endpoints RESTORED --timeout 60s"]).await?;
+    session.run(&["promote --copy --endpoints RESTORED", "slot list --endpoints RESTORED --timeout 60s"]).await?;
     session.cluster.stop_node("restored").await?;
     Ok(())
 }

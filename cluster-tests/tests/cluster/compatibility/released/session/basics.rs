@@ -71,8 +71,8 @@ async fn back_up(session: &mut Session, archive: &Archive) -> Result<()> {
             "backup list --from URL",
             "backup verify",
             "backup expire --keep 1",
-            "restore --from URL --data-dir restored --to-name here",
-            "restore --from URL --data-dir unknown --to-name nowhere",
+            "restore --from URL --data-dir restored --to-name here --copy",
+            "restore --from URL --data-dir unknown --to-name nowhere --copy",
             "wal dump n1 --kind commit --kind restore-point --values",
             "wal dump n1 --stats",
         ])
@@ -149,7 +149,7 @@ async fn lose_the_majority(session: &mut Session) -> Result<()> {
     session.facts.insert(format!("/primary without a majority | GET {code}"));
 
     session.cluster.kill9(&primary)?;
-    session.run(&["get unreachable", "recover --data-dir PRIMARY", "recover --data-dir PRIMARY --yes"]).await
+    session.run(&["get unreachable", "recover --data-dir PRIMARY", "recover --data-dir PRIMARY --replace --yes"]).await
 }
 
 async fn probe(session: &mut Session, role: &str, name: &str) -> Result<()> {

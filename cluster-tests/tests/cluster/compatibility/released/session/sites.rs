@@ -69,8 +69,8 @@ async fn replace(session: &mut Session) -> Result<()> {
     session.cluster.wait_for("the fence", WAIT_MAX, is_fenced).await?;
 
     remember_system_id(session, "NEW", "n3").await?;
-    session.run(&["unfence OLD --endpoints SECOND", "unfence NEW --endpoints SECOND"]).await?;
-    session.run(&["fence OLD --by NEW --in URL", "fence OLD --by NEW --in URL --archive-key-file KEY"]).await
+    session.run(&["fence OLD --by NEW --in URL", "fence OLD --by NEW --in URL --archive-key-file KEY"]).await?;
+    session.run(&["unfence OLD --endpoints SECOND", "unfence NEW --endpoints SECOND"]).await
 }
 
 async fn remember_system_id(session: &mut Session, word: &'static str, name: &str) -> Result<()> {

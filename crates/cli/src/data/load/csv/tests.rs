@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
-use crate::data::load::parser::tests::{pairs, refusal, warnings};
+use crate::data::load::args::Format;
+use crate::data::load::parser::tests::{pairs, pairs_in, refusal, warnings};
 
 #[test]
 fn a_table_is_read_as_spreadsheets_and_people_write_it() {
@@ -83,6 +84,6 @@ proptest! {
         writer.write_record(["key", "value"]).expect("memory");
         rows.iter().try_for_each(|(key, value)| writer.write_record([key, value])).expect("memory");
         let expected: Vec<String> = rows.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        prop_assert_eq!(pairs(writer.into_inner().expect("memory")), expected);
+        prop_assert_eq!(pairs_in(Format::Csv, writer.into_inner().expect("memory")), expected);
     }
 }

@@ -15,7 +15,7 @@ fn value(format: Format, value_encoding: Option<Encoding>, text: &str) -> Result
 }
 
 #[test]
-fn the_text_format_of_psql_is_decoded_if_it_is_named_and_else_warned_about() {
+fn the_text_format_of_psql_is_decoded_if_it_is_named_and_else_refused() {
     for (cell, decoded, as_csv) in [
         (r"a\nb\tc\r\b\f\v", "a\nb\tc\r\x08\x0c\x0b", r"a\nb\tc\r\b\f\v"),
         (r"D:\\new", r"D:\new", r"D:\\new"),
@@ -27,8 +27,8 @@ fn the_text_format_of_psql_is_decoded_if_it_is_named_and_else_warned_about() {
         for text in [&table, &format!("k\t{cell}\r\n"), &format!("value|id|key\n{cell}|1\\|2|k")] {
             assert_eq!(value(Format::Psql, None, text).unwrap(), decoded.as_bytes(), "{text}");
         }
-        assert_eq!(pairs(&table), [format!("k={as_csv}")]);
-        assert!(warnings(&table)[0].ends_with("--format psql"), "{cell}");
+        assert_eq!(value(Format::Csv, None, &table).unwrap(), as_csv.as_bytes());
+        assert!(refusal(&table).contains("--format psql"), "{cell}");
     }
     for text in ["k\tv\n", "key|value\n", "key\tvalue\nk\t\"a\" b\n", "key\tvalue\nk\t\"a\n"] {
         assert!(refusal(text).contains("--format psql"), "{text}");
@@ -84,7 +84,8 @@ fn binary_columns_are_decoded_in_each_encoding() {
         for (format, table) in [(Format::Auto, &csv), (Format::PsqlCsv, &csv), (Format::Psql, &text)] {
             assert_eq!(value(format, Some(encoding), table).unwrap(), b"\0\\\xffA", "{table}");
             assert_eq!(value(format, None, table).unwrap(), cell.as_bytes());
-            assert_eq!(warnings(table).concat().contains("--value-encoding bytea"), encoding == Encoding::Bytea);
+            let warnings = parse(format, table.as_bytes()).1.concat();
+            assert_eq!(warnings.contains("--value-encoding bytea"), encoding == Encoding::Bytea);
         }
     }
     for cell in [r"\x0", r"\x+1", r"\400", r"a\"] {
@@ -106,13 +107,13 @@ fn base64_is_decoded_once_if_both_the_format_and_the_flag_name_it() {
 }
 
 #[test]
-fn only_a_named_format_loads_a_ttl_from_a_table() {
+fn a_ttl_is_loaded_from_a_table() {
     let ttls = |format| {
         let records = parse(format, b"key,value,ttl_ms\na,1,2000\nb,2,\n").0.unwrap();
         records.iter().map(|record| record.ttl).collect::<Vec<_>>()
     };
     assert_eq!(ttls(Format::PsqlCsv), [Some(Duration::from_secs(2)), None]);
-    assert_eq!(ttls(Format::Auto), [None, None]);
+    assert_eq!(ttls(Format::Auto), [Some(Duration::from_secs(2)), None]);
 }
 
 #[test]

@@ -42,7 +42,11 @@ pub fn parse(format: Format, bytes: &[u8]) -> Outcome {
 
 /// The records as `key=value`.
 pub fn pairs(bytes: impl AsRef<[u8]>) -> Vec<String> {
-    let records = parse(Format::Auto, bytes.as_ref()).0.expect("records");
+    pairs_in(Format::Auto, bytes)
+}
+
+pub fn pairs_in(format: Format, bytes: impl AsRef<[u8]>) -> Vec<String> {
+    let records = parse(format, bytes.as_ref()).0.expect("records");
     let pair = |record: &ParsedRecord| {
         String::from_utf8_lossy(&[&record.key[..], b"=", &record.value[..]].concat()).into_owned()
     };

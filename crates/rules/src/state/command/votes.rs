@@ -1,0 +1,78 @@
+//! Commands that give a member a vote or take it, while it keeps its data. They only begin a join or a removal, with the same
+//! guards; [`crate::members::membership`] has the steps that follow.
+
+use understudy_types::{NodeId, SyncMode};
+
+use super::Rejection;
+use super::apply::{check_no_election, member};
+use super::members::{begin_leaving, check_no_swap, check_voters_settled};
+use crate::state::{ClusterState, Member, MemberKind};
+
+/// Also cancels the loss of a vote that `node` still has.
+pub(super) fn give_vote(state: &ClusterState, node: NodeId) -> Result<ClusterState, Rejection> {
+    check_no_election(state)?;
+    check_no_swap(state)?;
+    let present = member(state, node)?;
+    let mut next = state.clone();
+    if state.leaving_stays && state.next_to_drop() == Some(node) {
+        next.leaving = None;
+        next.leaving_stays = false;
+        // Its join may have been cancelled at any step.
+        next.joining = Some(node);
+    } else if !present.kind.gets_vote() || state.leaving == Some(node) {
+        check_voters_settled(state)?;
+        next.members.insert(node, Member { kind: MemberKind::Regular, ..present.clone() });
+        next.joining = Some(node);
+    }
+    Ok(next)
+}
+
+/// Also cancels a join.
+pub(super) fn take_vote(state: &ClusterState, node: NodeId) -> Result<ClusterState, Rejection> {
+    check_no_election(state)?;
+    let present = member(state, node)?;
+    match present.kind {
+        MemberKind::Witness => Err(Rejection::WitnessMustVote { name: present.name.clone() }),
+        MemberKind::NonVoter => Ok(state.clone()),
+        MemberKind::Regular => Ok(ClusterState { leaving_stays: true, ..begin_leaving(state, node)? }),
+    }
+}
+
+pub(super) fn begin_swap(state: &ClusterState, spare: NodeId) -> Result<ClusterState, Rejection> {
+    state.can_swap_with(spare)?;
+    Ok(ClusterState { is_swapping: true, ..give_vote(state, spare)? })
+}
+
+/// If the cluster has come to need both voters, for example through a new setting, both keep their votes.
+pub(super) fn end_swap(state: &ClusterState) -> Result<ClusterState, Rejection> {
+    check_no_election(state)?;
+    let primary = state.primary().map(|primary| primary.node);
+    let other = state.present_and_future_voters().find(|node| Some(*node) != primary);
+    let Some(other) = other.filter(|_| state.is_swapping) else {
+        return Err(Rejection::CannotSwap { why: "the swap has ended".to_owned() });
+    };
+
+    let ended = ClusterState { is_swapping: false, ..state.clone() };
+    Ok(take_vote(&ended, other).unwrap_or(ended))
+}
+
+impl ClusterState {
+    /// Checks that `spare` could be the sole voter in the place of the present one.
+    pub fn can_swap_with(&self, spare: NodeId) -> Result<(), Rejection> {
+        let present = member(self, spare)?;
+        let name = &present.name;
+        let why = if !self.is_non_voter(spare) || !self.has_sole_voter() {
+            format!("that needs a sole voter and a non-voter; give {name} a vote with: members set-vote {name} yes")
+        } else if !(Member { kind: MemberKind::Regular, ..present.clone() }).is_eligible() {
+            format!("{name} has failover_priority 0 or recovery_min_apply_delay; restart it without")
+        } else if self.settings.sync_mode == SyncMode::Required {
+            format!("with sync_mode = required, both nodes must vote; run: members set-vote {name} yes")
+        } else {
+            return Ok(());
+        };
+        Err(Rejection::CannotSwap { why })
+    }
+}
+
+#[cfg(test)]
+mod tests;
