@@ -2,7 +2,7 @@
 #
 # For a second cluster, run this in bash before any command for it. Docker then chooses free ports:
 #
-#   export COMPOSE_PROJECT_NAME=test UNDERSTUDY_{,HTTP_}PORT_{A,B,C}=127.0.0.1:
+#   export COMPOSE_{PROJECT_NAME,VOLUME_PREFIX}=test UNDERSTUDY_{,HTTP_}PORT_{A,B,C}=127.0.0.1:
 #
 # To start and to look:
 #
@@ -13,7 +13,7 @@
 # From this machine they are 127.0.0.1:7401, 7402 and 7403, with the console, metrics and probes on 7481, 7482 and 7483; inside the
 # network a:7400, b:7400 and c:7400. The nodes reach each other on port 7500.
 #
-# There is no TLS and there are no users; secure.yaml adds both. To let other machines reach node a, set UNDERSTUDY_PORT_A=7401.
+# There is no TLS and there are no users; secure.yaml adds both. With it, UNDERSTUDY_PORT_A=7401 lets other machines reach node a.
 
 name: understudy
 include: [{path: projects/check.yaml, project_directory: "projects/${COMPOSE_CHECK_AS:-${COMPOSE_PROJECT_NAME}}"}]

@@ -113,6 +113,11 @@ groups:
         for: 15m
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} cannot use the repository, so it cannot archive as the primary", what_to_do: "understudy doctor"}
+      - alert: UnderstudyCannotBeFenced
+        expr: understudy_task_failing{task="claims"} == 1
+        for: 15m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $labels.instance }} cannot read the claims in its repository, so it would miss a fence", what_to_do: "understudy doctor"}
       - alert: UnderstudyTwoClusters
         expr: max(understudy_task_failing{task="successor"}) == 1
         labels: {severity: page}

@@ -8,7 +8,7 @@ from support import command, until
 
 import understudy
 from understudy import Client, Security, errors, prefix
-from understudy._transport.security import Account
+from understudy._transport.security import Account, _read_password
 from understudy.testing import Cluster
 
 
@@ -90,6 +90,19 @@ def test_another_ca_is_final(tmp_path):
 
 def test_credentials_do_no_harm_without_access_control(understudy_server):
     assert understudy_server.client(security=Security(user="later", password="a long secret")).put("k", "v")
+
+
+@pytest.mark.parametrize("saved", [b"a secret\n", b"\xef\xbb\xbfa secret\r\n"])
+def test_a_password_file_may_come_from_windows(tmp_path, saved):
+    (tmp_path / "password").write_bytes(saved)
+    assert _read_password(tmp_path / "password") == "a secret"
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "latin-1"])
+def test_a_password_file_in_another_encoding_is_refused(tmp_path, encoding):
+    (tmp_path / "password").write_text("ein Schlüssel", encoding)
+    with pytest.raises(errors.InvalidArgument, match="save it as UTF-8"):
+        _read_password(tmp_path / "password")
 
 
 def test_secrets_leave_the_machine_only_with_tls_or_permission():

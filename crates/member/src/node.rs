@@ -171,6 +171,7 @@ impl Node {
         let is_restored = data_dir.new_cluster().is_some();
         if is_restored {
             config.initial_cluster = InitialCluster::from([(config.name.clone(), config.address.clone())]);
+            config.join.clear();
             // A spare that was recovered is the only voter of its new cluster.
             if config.kind == MemberKind::NonVoter {
                 config.kind = MemberKind::Regular;

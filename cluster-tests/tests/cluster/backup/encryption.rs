@@ -203,7 +203,7 @@ async fn a_new_cluster_restores_at_its_start_and_a_survivor_replays_the_archive(
     let mut new = elsewhere(&keys.flags())?;
     let members = format!("s={}", new.peer_address("s"));
     let flags =
-        ["--auto-join", "--initial-cluster", &members, "--restore-from", &archive.url(), "--restore-intent=copy"]
+        ["--auto-join", "--initial-cluster", &members, "--restore-from", &archive.url(), "--restore-intent=replace"]
             .map(str::to_owned);
     new.launch_mut("s").arguments.extend(flags);
     new.exclude("t");

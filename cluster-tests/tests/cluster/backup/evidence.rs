@@ -170,15 +170,15 @@ async fn each_way_knows_each_kind_of_evidence() -> Result<()> {
     shell(&cluster, "mv archive pristine")?;
     let path = |evidence: Evidence, way: &str| cluster.dir().join(format!("{evidence:?}-{way}")).display().to_string();
 
-    // A survivor reads only its archive_url. The other ways write a claim, so each gets a copy of the repository.
+    // A survivor reads only its archive_url. Every way writes a claim, so each gets a copy of the repository.
     let mut recoveries = Vec::new();
     for (evidence, _, _) in CASES {
         shell(&cluster, &format!("cp -a pristine archive; cp -a '{}' survivor", cluster.data_dir("n1").display()))?;
         evidence.plant(archive.dir(), old.parse()?).await?;
+        shell(&cluster, &format!("for way in restore server standby; do cp -a archive {evidence:?}-$way; done"))?;
         let survivor = cluster.dir().join("survivor");
         recoveries.push(replace(&["recover", "--yes", "--data-dir", survivor.to_str().context("a path")?]).await);
-        let copy = format!("for way in restore server standby; do cp -a archive {evidence:?}-$way; done");
-        shell(&cluster, &format!("{copy}; rm -r archive survivor"))?;
+        shell(&cluster, "rm -r archive survivor")?;
     }
 
     let checks = CASES.into_iter().zip(recoveries).map(|((evidence, words, expected), recovered)| async move {

@@ -177,7 +177,7 @@ async fn a_drill_is_only_reported_and_a_replacement_fences_the_site_that_returns
     drill.finish().await?;
     // Releases before 0.7.0 leave this note for a promotion without an intent.
     let forgotten = "0000000000000abc";
-    shell(&cluster, &format!("cd archive/*/alive/..; mkdir -p fate; touch fate/{forgotten}.promoted"))?;
+    shell(&cluster, &format!("cd archive/*/backups/..; mkdir -p fate; touch fate/{forgotten}.promoted"))?;
     wait_for_problem(&cluster, "n1", forgotten).await?;
     at(&cluster, &["put", "third", "value"]).await?;
     refused_at(&cluster, &["unfence", id_of(&copy)?], "knows no successor").await?;

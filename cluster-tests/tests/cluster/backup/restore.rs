@@ -233,7 +233,7 @@ impl Lost {
             let mut command = Command::new(server_binary()?);
             command.args([
                 "restore",
-                "--copy",
+                "--replace",
                 "--from",
                 &self.archive.url(),
                 "--to-time",

@@ -132,9 +132,9 @@ async fn setup_says_that_a_cluster_stays_open_if_it_cannot_be_trusted() -> Resul
 
     stays_open("its member r has no certificate")?;
     compose.compose(&["rm", "--stop", "--force", "r"])?;
-    in_node(&compose, "a", &["members", "remove", "r"])?;
+    job(&compose, &["admin", "members", "remove", "r"])?;
     stays_open("it has users")?;
-    in_node(&compose, "a", &["user", "remove", "eve"])?;
+    job(&compose, &["admin", "user", "remove", "eve"])?;
     set_hosts("host all all trust")?;
     stays_open("it has users or a host rule")?;
 

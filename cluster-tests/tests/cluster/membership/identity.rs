@@ -88,10 +88,10 @@ async fn start_two_sites() -> Result<(Cluster, Archive, Cluster)> {
     Ok((first, archive, second))
 }
 
-async fn restore_elsewhere(archive: &Archive) -> Result<Cluster> {
+async fn restore_elsewhere(archive: &Archive, intent: &str) -> Result<Cluster> {
     let restored = elsewhere(&[])?;
     let dir = restored.data_dir("s").display().to_string();
-    understudy(&["restore", "--from", &archive.url(), "--data-dir", &dir, "--copy"]).await?;
+    understudy(&["restore", "--from", &archive.url(), "--data-dir", &dir, intent]).await?;
     Ok(restored)
 }
 
@@ -109,7 +109,7 @@ async fn standby_of_is_refused_on_a_directory_that_never_followed_that_cluster()
     first.launch_mut("a").remove_flag("--initial-cluster");
     ensure_never_followed(&first, "a", ["--standby-of", &archive.url()]).await?;
 
-    let restored = restore_elsewhere(&archive).await?;
+    let restored = restore_elsewhere(&archive, "--copy").await?;
     ensure_never_followed(&restored, "s", ["--standby-of", &archive.url()]).await?;
 
     run_at(&second, "s", &["promote", "--replace"]).await?;
@@ -173,7 +173,7 @@ async fn the_emptied_first_node_of_a_grown_cluster_creates_no_second_one_unnotic
 async fn a_standby_of_a_replaced_cluster_says_so_and_needs_consent_for_its_promotion() -> Result<()> {
     let (mut first, archive, second) = start_two_sites().await?;
     first.kill9("a")?;
-    let mut restored = restore_elsewhere(&archive).await?;
+    let mut restored = restore_elsewhere(&archive, "--replace").await?;
     restored.start_node("s")?;
     run_at(&restored, "s", &["put", "key", "later"]).await?;
     archive.wait_complete(&restored).await?;

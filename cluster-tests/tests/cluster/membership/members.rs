@@ -311,7 +311,7 @@ async fn one_survivor_becomes_a_new_cluster() -> Result<()> {
     let consequences = understudy(&["recover", "--data-dir", &data_dir, "--replace"]).await?;
     // Even the last primary cannot know that the others did not go on.
     ensure!(consequences.contains("have are lost permanently"), "{consequences}");
-    ensure!(consequences.contains(&format!("reaches up to {}, written at 20", Lsn::new(end))), "{consequences}");
+    ensure!(consequences.contains(&format!("reaches up to {} on timeline ", Lsn::new(end))), "{consequences}");
     // The server had found a bad block, which is not part of what is read here.
     std::fs::write(cluster.data_dir(&survivor).join("damage-found"), "a bad block\n")?;
     let consequences = understudy(&["recover", "--data-dir", &data_dir, "--replace"]).await?;

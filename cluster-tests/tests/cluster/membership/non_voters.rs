@@ -38,7 +38,6 @@ pub(super) async fn recover(cluster: &mut Cluster, spare: &str) -> Result<()> {
     cluster.stop_node(spare).await?;
     understudy(&["recover", "--data-dir", &cluster.data_dir(spare).display().to_string(), "--replace", "--yes"])
         .await?;
-    cluster.launch_mut(spare).remove_flag("--join");
     cluster.start_node(spare)
 }
 
@@ -69,15 +68,10 @@ async fn read_replicas_follow_a_failover_and_their_loss_stops_nothing() -> Resul
     // Two of six members run.
     put(&cluster, &next, "alone").await?;
     at(&cluster, &["members", "remove", "r3"]).await?;
-    cluster.empty("r2")?;
-    cluster.launch_mut("r2").arguments.retain(|argument| argument != "--non-voter");
-    cluster.start_node("r2")?;
-    refused_at(&cluster, &["members", "replace", "r2"], "start it with --non-voter").await?;
 
     // The setting does not give a member a vote.
     cluster.launch_mut("r1").arguments.retain(|argument| argument != "--non-voter");
     cluster.start_node("r1")?;
-    cluster.wait_for_log("r1", "remove the member, and let it join again").await?;
     wait_for_key(&cluster, "r1", "alone", Consistency::Linearizable).await?;
     let status = cluster.client(&next, WAIT_MAX).status().await?;
     ensure!(member(&status, "r1").is_some_and(|r1| r1.non_voter && !r1.voter), "{status:?}");

@@ -97,7 +97,8 @@ async fn a_stop_says_what_a_connected_spare_lacks_and_waits_for_none_that_is_awa
     put(&cluster, "a", "later").await?;
     at(&cluster, &["stop", "a"]).await?;
     cluster.wait_exit("a").await?;
-    cluster.start_all()?;
+    cluster.start_node("a")?;
+    cluster.wait_settled().await?;
     cluster.finish().await
 }
 
@@ -194,6 +195,37 @@ async fn the_claim_of_a_copied_disk_is_turned_down_while_its_member_runs() -> Re
     let is_fenced = |view: &View| (!view.answer("a")?.fenced.is_empty()).then_some(());
     cluster.wait_for("the fence", WAIT_MAX, is_fenced).await?;
     cluster.kill9("a")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_that_was_cut_off_is_fenced_by_a_copy_of_its_disk_that_has_run_meanwhile() -> Result<()> {
+    let mut cluster = two_machines().await?;
+    let archive = Archive::begin(&cluster).await?;
+    archive.wait_complete(&cluster).await?;
+    let status = cluster.client("a", WAIT_MAX).status().await?;
+    let repository = Repository::open(&archive.url(), status.system_id.parse()?, Encryption::default())?;
+
+    // The notes are a link to a folder that appears later, with the claim in it.
+    let notes = archive.dir().join(&status.system_id).join("fate");
+    let later = cluster.dir().join("later");
+    std::fs::remove_dir(&notes).ok();
+    std::os::unix::fs::symlink(later.join(&status.system_id).join("fate"), notes)?;
+    let is_cut_off = |view: &View| view.answer("a")?.task_problems.iter().any(|it| it.task == "claims").then_some(());
+    cluster.wait_for("a to miss its notes", WAIT_MAX, is_cut_off).await?;
+
+    let claimant = SystemId::new(1);
+    repository.of_other(claimant).put_history(&repository.history(None).await?).await?;
+    let draft = cluster.dir().join("draft");
+    std::fs::create_dir_all(draft.join(&status.system_id))?;
+    let survivor = member(&status, "a").context("a member")?.node_id.parse()?;
+    Repository::open(&format!("file://{}", draft.display()), status.system_id.parse()?, Encryption::default())?
+        .note_successor_of(claimant, SuccessorKind::Replaces, Some(survivor))
+        .await?;
+    std::fs::rename(draft, later)?;
+
+    let is_fenced = |view: &View| (!view.answer("a")?.fenced.is_empty()).then_some(());
+    cluster.wait_for("the fence", WAIT_MAX, is_fenced).await?;
+    cluster.kill9_all()
 }
 
 #[tokio::test(flavor = "multi_thread")]

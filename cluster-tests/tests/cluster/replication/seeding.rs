@@ -300,8 +300,7 @@ pub async fn hold_slot(cluster: &Cluster, from: &str, node: &str, version: Clust
     let mut answers = client.seed(messages).await?.into_inner();
     loop {
         let message = answers.message().await?.context("the seed did not start")?;
-        if let Some(internal::from_seeder::Message::Begun(begun)) = message.message {
-            ensure!(!begun.blake3, "the node could not check the files");
+        if let Some(internal::from_seeder::Message::Begun(_)) = message.message {
             return Ok(HeldSlot { _asks: asks, _answers: answers });
         }
     }

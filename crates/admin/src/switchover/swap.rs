@@ -56,7 +56,7 @@ pub(super) async fn around(
     let outcome = outcome.await;
     drop(switching_over);
 
-    let ended = wait_for_voters(node, begun, |cluster| !cluster.is_swapping && cluster.leaving.is_none()).await;
+    let ended = wait_for_voters(node, begun, |cluster| !cluster.is_swapping).await;
     match (outcome, ended) {
         (Ok(done), Some(view)) => {
             let spare = [done.from, spare].into_iter().find(|node| view.cluster.is_non_voter(*node));
@@ -118,7 +118,7 @@ async fn wait_for_vote(node: &NodeHandles, begun: Generation, from: TimelineId, 
 /// Ends each swap that this node finds as the primary, once it is not switching over. Runs until the node stops.
 pub async fn end_swaps(node: Arc<NodeHandles>) {
     let is_due =
-        |view: &NodeView| view.cluster.is_swapping && view.cluster.election.is_none() && view.primary_of.is_some();
+        |view: &NodeView| view.cluster.must_end_swap() && view.cluster.election.is_none() && view.primary_of.is_some();
     let mut views = node.view.subscribe();
     let ending = async {
         while views.wait_for(|view| is_due(view)).await.is_ok() {

@@ -136,7 +136,7 @@ impl Repository {
     }
 
     /// The latest history that is not damaged; empty if there is none.
-    pub(crate) async fn whole_history(&self) -> Result<Vec<HistoryEntry>, RepositoryError> {
+    pub async fn whole_history(&self) -> Result<Vec<HistoryEntry>, RepositoryError> {
         self.last_whole_history(&self.history_timelines().await?).await
     }
 

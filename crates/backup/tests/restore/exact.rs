@@ -10,6 +10,7 @@ use understudy_backup::restore::{
     FollowedTimeline, Request, RestoreError, RestoreProgress, Target, TargetAction, dry_run, restore,
 };
 use understudy_rules::settings::Settings;
+use understudy_types::data_dir::{FETCHED_WAL, LOCK};
 use understudy_types::{Lsn, RequestId, TimelineHistory, TimelineId};
 
 use crate::cluster::copy_of;
@@ -167,8 +168,10 @@ async fn check(cluster: &Cluster, request: &Request) -> Result<(), TestCaseError
         Ok(restored) => restored.cluster,
         Err(error) => {
             // Only a restore command needs the directory before the restore has a plan.
-            let is_lock = |entry: fs::DirEntry| request.restore_command.is_some() && entry.file_name() == "lock";
-            let is_empty = dir.path().read_dir().unwrap().all(|entry| is_lock(entry.unwrap()));
+            let is_expected = |entry: fs::DirEntry| {
+                request.restore_command.is_some() && [LOCK, FETCHED_WAL].iter().any(|name| entry.file_name() == *name)
+            };
+            let is_empty = dir.path().read_dir().unwrap().all(|entry| is_expected(entry.unwrap()));
             return check_refused(cluster, request, &error, is_empty);
         }
     };

@@ -57,7 +57,10 @@ impl Note {
     async fn store(self, cluster: &Cluster) {
         let repository = &cluster.repository;
         let end = cluster.made.last().unwrap().position;
-        fs::remove_dir_all(cluster.stored("fate")).ok();
+        for notes in ["fate", "alive"] {
+            fs::remove_dir_all(cluster.stored(notes)).ok();
+            fs::create_dir(cluster.stored(notes)).unwrap();
+        }
 
         let seen = |written| LivenessNote { written, ..LivenessNote::default() };
         match self {
@@ -72,7 +75,7 @@ impl Note {
 
 fn damages() -> impl Strategy<Value = Vec<Damage>> {
     use Harm::{BrokenLink, Cut, Directory, Empty, FlipBit, ReadError, Remove};
-    let dir = sample::select(vec!["wal", "wal", "wal", "wal", "objects", "backups", "fate"]);
+    let dir = sample::select(vec!["wal", "wal", "wal", "wal", "objects", "backups", "fate", "alive"]);
     let harm = sample::select(vec![Remove, Remove, Empty, Cut, FlipBit, BrokenLink, ReadError, Directory]);
     let parts = (dir, any::<sample::Index>(), harm, any::<sample::Index>());
     prop::collection::vec(parts.prop_map(|(dir, file, harm, offset)| Damage { dir, file, harm, offset }), 1..4)
@@ -158,7 +161,8 @@ async fn cluster(receives: bool) -> Cluster {
 /// The position up to which the cluster is known to have written, because `file` exists.
 fn traced_by(cluster: &Cluster, note: Note, file: &Path) -> Option<Lsn> {
     let name = name_of(file);
-    let is_note = file.starts_with(cluster.stored("fate")) && !matches!(note, Note::None) && !file.is_dir();
+    let is_among_notes = ["fate", "alive"].iter().any(|notes| file.starts_with(cluster.stored(notes)));
+    let is_note = is_among_notes && !matches!(note, Note::None) && !file.is_dir();
     if is_note || file.starts_with(cluster.stored("received")) {
         return cluster.made.last().map(|made| made.position.lsn);
     }

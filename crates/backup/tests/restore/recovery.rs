@@ -4,11 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use understudy_backup::follow::recovery::Recovery;
+use understudy_backup::follow::recovery::{Promotion, Recovery};
 use understudy_backup::follow::{FollowError, ReplayEnd};
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::restore::{Request, RestoreError, RestoreProgress, Target, TargetAction, restore};
 use understudy_engine::{Engine, SystemClock};
+use understudy_rules::succession::Intent;
 use understudy_types::{SystemId, TimelineId};
 
 use crate::cluster::copy_of;
@@ -108,7 +109,8 @@ async fn a_standby_follows_the_archive_through_failovers_until_it_is_promoted() 
     assert!(error.contains("data of cluster 0000000000000abc, not of 0000000000000009"), "{error}");
     recovery.follow(&cluster.url(), Some(SYSTEM)).await.unwrap();
 
-    let new = recovery.take_over(&engine, Default::default(), &mut None, Vec::new()).await.unwrap().unwrap().cluster;
+    let drill = Promotion { intent: Some(Intent::Copy), ..Promotion::default() };
+    let new = recovery.take_over(&engine, drill, &mut None, Vec::new()).await.unwrap().unwrap().cluster;
     assert_eq!(new.old_system_id, SYSTEM);
     let expected = read(&engine);
     tokio::task::spawn_blocking(move || engine.stop().unwrap()).await.unwrap();

@@ -48,7 +48,7 @@ impl Client {
         self.ask(plan, request, async |link, request| cluster(link).show_settings(request).await).await
     }
 
-    /// Asks that node whether it would accept these values, and could open their archive. Servers before 0.4.0 check nothing.
+    /// Asks that node whether it would accept these values, and could open their archive.
     ///
     /// # Errors
     /// [`ClientError::Invalid`] for a refusal, [`ClientError::Unavailable`] for an obstacle that may pass.

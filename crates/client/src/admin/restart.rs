@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use understudy_api::status::{describe, is_healthy, not_working, present_and_future_voters};
 use understudy_api::v1;
+use understudy_types::ClusterVersion;
 
 use super::preferred::{StatusError, preferred_status, statuses};
 use super::wait::Wait;
@@ -159,7 +160,7 @@ impl Client {
         let began = Instant::now();
         let before = self.preferred_status().await?;
         let server = member(&before, name).ok_or_else(|| RestartError::NoMember { name: name.to_owned() })?;
-        check_would_return(&before, server)?;
+        self.check_would_return(&before, server).await?;
         self.stop(name, v1::StopRequest { restart: true, ..v1::StopRequest::default() }).await?;
 
         let ordered = Instant::now();
@@ -187,7 +188,9 @@ impl Client {
     /// [`RestartError::Status`] when the members cannot be listed, [`RestartError::Unhealthy`] when one of them would not return.
     pub async fn rolling_restart(&self, timeout: Option<Duration>) -> Result<RollingRestart, RestartError> {
         let status = self.preferred_status().await?;
-        status.members.iter().try_for_each(|member| check_would_return(&status, member))?;
+        for member in &status.members {
+            self.check_would_return(&status, member).await?;
+        }
         Ok(RollingRestart { client: self.clone(), names: in_order(&status), timeout })
     }
 
@@ -197,6 +200,46 @@ impl Client {
     /// When no node answers, or when the nodes belong to several clusters.
     pub async fn preferred_status(&self) -> Result<v1::StatusResponse, StatusError> {
         preferred_of(self.census().await)
+    }
+
+    /// A server of 0.6.0 would restart as the new binary, but with its old flags and variables, and refuses a new key in its file.
+    /// Later servers check for themselves whether they would start.
+    async fn check_would_return(
+        &self,
+        status: &v1::StatusResponse,
+        member: &v1::MemberStatus,
+    ) -> Result<(), RestartError> {
+        let name = &member.name;
+        if member.newest_version != 0 {
+            let release = ClusterVersion::new(member.newest_version).check_peer(|| name.clone());
+            release.map_err(|old| RestartError::Unhealthy { why: old.to_string() })?;
+        }
+        let Some(ports) = member.security.as_ref().filter(|_| member.binary_version.starts_with("0.6.")) else {
+            return Ok(());
+        };
+
+        let takes_plain_peers = ports.tls_mode() != v1::TlsMode::Require;
+        let consent = if status.access_enabled {
+            (takes_plain_peers && status.members.len() > 1 && !ports.allow_open_peer_port).then_some("allow_open_peer_port")
+        } else {
+            (ports.client_port_exposed || ports.peer_port_open || self.has_initial_admin(name).await?).then_some("allow_open")
+        };
+
+        let Some(setting) = consent else { return Ok(()) };
+        let why = format!(
+            "{name} would not work as 0.7.0 without {setting} = true; set that, and restart each server with its supervisor, as the \
+             changelog says"
+        );
+        Err(RestartError::Unhealthy { why })
+    }
+
+    /// `false` for a server that does not answer, and so takes no order to restart either.
+    async fn has_initial_admin(&self, name: &str) -> Result<bool, ClientError> {
+        let answers = self.census().await.answers;
+        let own = answers.iter().find(|node| node.answer.as_ref().is_ok_and(|status| status.answered_by == name));
+        let Some(own) = own else { return Ok(false) };
+        let settings = self.show_settings_at(&own.address).await?.settings;
+        Ok(settings.iter().any(|setting| setting.name == "initial_admin" && !setting.value.is_empty()))
     }
 
     /// Another member may have failed since the last restart, or may only need a moment.
@@ -261,28 +304,6 @@ fn is_back(name: &str, before: &v1::StatusResponse, now: &v1::StatusResponse) ->
     // The member returns to the sync list unless another node has its place.
     let is_awaited = new.sync_state() == v1::SyncState::Potential && listed(now) < listed(before);
     outage(now).is_none() && new.incarnation != old.incarnation && is_healthy(new) && !is_awaited
-}
-
-/// A server of 0.6.0 would restart as the new binary, but with its old flags and variables, and refuses a new key in its file.
-/// Later servers check for themselves whether they would start.
-fn check_would_return(status: &v1::StatusResponse, member: &v1::MemberStatus) -> Result<(), RestartError> {
-    let Some(ports) = member.security.as_ref().filter(|_| member.binary_version.starts_with("0.6.")) else {
-        return Ok(());
-    };
-    let takes_plain_peers = ports.tls_mode() != v1::TlsMode::Require;
-    let consent = if status.access_enabled {
-        (takes_plain_peers && status.members.len() > 1 && !ports.allow_open_peer_port).then_some("allow_open_peer_port")
-    } else {
-        (ports.client_port_exposed || ports.peer_port_open).then_some("allow_open")
-    };
-
-    let Some(setting) = consent else { return Ok(()) };
-    let why = format!(
-        "{} would not start as 0.7.0 without {setting} = true; set that, and restart each server with its supervisor, as the \
-         changelog says",
-        member.name
-    );
-    Err(RestartError::Unhealthy { why })
 }
 
 /// A fenced cluster accepts no writes, however healthy its members are.

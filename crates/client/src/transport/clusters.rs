@@ -108,6 +108,14 @@ impl Clusters {
         }
     }
 
+    /// All nodes were asked at `asked_at`, so a primary that has not repeated its word no longer outweighs a successor.
+    pub(crate) fn forget_writable_before(&mut self, asked_at: Instant) {
+        for cluster in &mut self.known {
+            cluster.writable_at.take_if(|at| *at < asked_at);
+        }
+        self.choose();
+    }
+
     fn choose(&mut self) {
         let replaced: Vec<String> = self.known.iter().map(|cluster| cluster.replaces.clone()).collect();
         for cluster in &mut self.known {
@@ -209,5 +217,22 @@ mod tests {
         clusters.note("s", true, &replacement);
         assert_eq!(clusters.conflict(), None);
         assert_eq!(clusters.moves(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replaced_cluster_is_left_at_once_if_its_primary_does_not_answer_again() {
+        for answers_again in [false, true] {
+            let mut clusters = Clusters::default();
+            clusters.note("a", true, &live("old", 5));
+            clusters.note("s", true, &v1::StatusResponse { replaces: "old".to_owned(), ..successor() });
+
+            tokio::time::advance(WRITABLE_VALID / 10).await;
+            let asked_at = Instant::now();
+            if answers_again {
+                clusters.note("a", true, &live("old", 5));
+            }
+            clusters.forget_writable_before(asked_at);
+            assert_eq!(clusters.conflict().is_some(), answers_again);
+        }
     }
 }

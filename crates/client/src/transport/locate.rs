@@ -200,6 +200,7 @@ impl Locator {
             return None;
         }
 
+        let asked_at = Instant::now();
         let mut answers: FuturesUnordered<_> =
             self.nodes.addresses().into_iter().map(|address| self.fetch_status(address)).collect();
         while self.has_conflict()
@@ -208,6 +209,9 @@ impl Locator {
             if let Some(status) = status {
                 self.learn(&address, &status);
             }
+        }
+        if answers.is_empty() {
+            drop(self.change_clusters(|clusters| clusters.forget_writable_before(asked_at)));
         }
         self.clusters.lock().conflict()
     }

@@ -122,9 +122,6 @@ async fn credentials_may_come_before_the_cluster_knows_them() {
     let cluster = Cluster::start(3, Some(2));
     let client = client(&cluster, password("right")).await;
     client.put("with", "servers without users").await.unwrap();
-    assert!(
-        matches!(client.show_access().await, Err(ClientError::Invalid { message }) if message.contains("newer binary"))
-    );
 
     cluster.users().is_new = true;
     let later = self::client(&cluster, password("right")).await;

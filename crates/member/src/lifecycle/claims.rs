@@ -19,13 +19,9 @@ const UNREAD_MAX: Duration = Duration::from_secs(12);
 /// A member that runs sends many heartbeats in this time.
 const HEARTBEAT_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Returns the notes, once this node has learned from them; `None` if they cannot be read. `failing_since` is the beginning of
-/// the first read of a series that fails.
-pub(super) async fn read(
-    node: &NodeHandles,
-    repository: &Repository,
-    failing_since: &mut Option<Instant>,
-) -> Option<LifecycleNotes> {
+/// Returns the notes, once this node has learned from them; `None` if they cannot be read. `read_at` is the end of the
+/// last read that succeeded.
+pub(super) async fn read(node: &NodeHandles, repository: &Repository, read_at: &mut Instant) -> Option<LifecycleNotes> {
     const CONTEXT: &str = "the primary cannot look for claims, so it would miss a fence";
     let began = Instant::now();
     let mut reading = pin!(repository.lifecycle());
@@ -40,19 +36,19 @@ pub(super) async fn read(
     let lifecycle = match outcome {
         Ok(lifecycle) => lifecycle,
         Err(error) => {
-            if failing_since.get_or_insert(began).elapsed() >= UNREAD_MAX {
+            if read_at.elapsed() >= UNREAD_MAX {
                 node.problems.set(Task::Claims, error.problem().context(CONTEXT));
             }
             return None;
         }
     };
-    *failing_since = None;
+    let was_away = std::mem::replace(read_at, Instant::now()).elapsed() >= UNREAD_MAX;
     if began.elapsed() < UNREAD_MAX {
         node.problems.clear(Task::Claims);
     }
 
     for successor in lifecycle.successors.all() {
-        let successor_kind = match is_of_running_member(node, repository, successor).await {
+        let successor_kind = match is_of_running_member(node, repository, successor, was_away).await {
             true => SuccessorKind::Dismissed,
             false => successor.successor_kind,
         };
@@ -62,7 +58,8 @@ pub(super) async fn read(
 }
 
 /// Whether `successor` is a new claim of `recover` for a member that runs here. A claim whose content cannot be read fences.
-async fn is_of_running_member(node: &NodeHandles, repository: &Repository, successor: &Successor) -> bool {
+/// So does one whose cluster has begun to run while this node `was_away` from the repository: that cluster has commits too.
+async fn is_of_running_member(node: &NodeHandles, repository: &Repository, successor: &Successor, was_away: bool) -> bool {
     let claimant = successor.system_id;
     if successor.successor_kind != SuccessorKind::Replaces
         || node.mesh.lifecycle.successors().kind_of(claimant).is_some()
@@ -71,6 +68,9 @@ async fn is_of_running_member(node: &NodeHandles, repository: &Repository, succe
     }
     let Ok(Some(survivor)) = repository.impatiently(repository.survivor_of(claimant)).await else { return false };
     if survivor != node.me.node_id && !is_heard_again(node, survivor).await {
+        return false;
+    }
+    if was_away && repository.impatiently(repository.of_other(claimant).whole_history()).await.is_ok_and(|it| !it.is_empty()) {
         return false;
     }
 

@@ -155,10 +155,10 @@ async fn keep_current(node: Arc<NodeHandles>) {
         let exchanging = async {
             let Some(repository) = &repository else { return std::future::pending().await };
             let mut last = LastExchange::default();
-            let mut failing_since = None;
+            let mut read_at = Instant::now();
             loop {
                 // The archiver and the check of the repository report one that takes no writes.
-                if let Some(lifecycle) = claims::read(&node, repository, &mut failing_since).await
+                if let Some(lifecycle) = claims::read(&node, repository, &mut read_at).await
                     && let Err(error) = write_news(&node, repository, &lifecycle, &mut last).await
                 {
                     tracing::debug!(%error, "cannot write the fate of the cluster");

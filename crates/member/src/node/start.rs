@@ -10,7 +10,8 @@ use understudy_backup::repository::lineage::followed_by;
 use understudy_net::Dialer;
 use understudy_raft::{Control, ControlConfig};
 use understudy_rules::state::ClusterState;
-use understudy_rules::state::rewind::Rewind;
+use understudy_backup::new_cluster;
+use understudy_rules::state::rewind::{Cause, Rewind};
 use understudy_types::data_dir::{CHECKPOINTS, RAFT, State};
 use understudy_types::{FileError, SystemId, WatchExt};
 
@@ -26,12 +27,12 @@ use crate::view::RecoveryState;
 const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Restored data becomes a new cluster with one member, so the node cannot start as a member of another one. With
-/// `restore_from` or `survivor`, the other initial members expect this, and join.
+/// `restore_from` or `survivor`, the other initial members expect this, and join. A recovered spare starts with its old command.
 pub(super) fn check_starts_alone(config: &NodeConfig) -> Result<(), NodeError> {
     let has_others = config.initial_cluster.keys().any(|name| *name != config.name);
     let is_expected = config.auto_join.as_ref().is_some_and(|auto| auto.is_survivor || auto.restore.is_some());
     let flag = match () {
-        () if !config.join.is_empty() => "--join",
+        () if !config.join.is_empty() && !is_recovered(config) => "--join",
         () if has_others && !is_expected => "--initial-cluster",
         () => return Ok(()),
     };
@@ -39,6 +40,11 @@ pub(super) fn check_starts_alone(config: &NodeConfig) -> Result<(), NodeError> {
         return Ok(());
     }
     Err(NodeError::StartsAlone { path: config.data_dir.clone(), flag, address: config.address.clone() })
+}
+
+fn is_recovered(config: &NodeConfig) -> bool {
+    let cluster = new_cluster::find(&config.data_dir).ok().flatten();
+    cluster.and_then(|cluster| cluster.rewind).is_some_and(|rewind| rewind.cause == Cause::Recovery)
 }
 
 /// A promoted standby starts with its old command, so its `standby_of` is dropped. Any other member would accept writes

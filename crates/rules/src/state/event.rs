@@ -51,6 +51,7 @@ pub fn describe(before: &ClusterState, after: &ClusterState, command: &Command) 
         Command::BeginSwap { spare, .. } => format!("the spare {} gets a vote, in order to take over", name(spare)),
         Command::EndSwap { .. } => match after.leaving {
             Some(node) => format!("{} gives up its vote, and will be the spare", name(&node)),
+            None if after.is_swapping => "the primary keeps its vote".to_owned(),
             None => "both nodes keep their votes, because the cluster needs them".to_owned(),
         },
         Command::DropMember { node, .. } if after.is_non_voter(*node) => format!("{} is a non-voter now", name(node)),

@@ -4,7 +4,7 @@ use super::*;
 
 /// One group for each way: restore, restore_from, promote, recover. One letter for each intent: copy, neither, replace.
 ///
-/// `x` refuses, `a` asks, `w` waits. The others go on: `-` tells nobody, `p` is reported, `f` fences, `F` also loses nothing.
+/// `x` refuses, `a` asks, `w` waits. The others go on: `-` tells nobody, `f` fences, `F` also loses nothing.
 fn verdicts(evidence: &Evidence, accepts_loss: bool, has_target: bool) -> String {
     let letter = |method, intent| match decide(Order { method, intent, accepts_loss, has_target }, evidence.clone()) {
         Verdict::Refuse(_) => 'x',
@@ -17,7 +17,6 @@ fn verdicts(evidence: &Evidence, accepts_loss: bool, has_target: bool) -> String
             }
             match (successor_kind, is_complete) {
                 (None, false) => '-',
-                (Some(SuccessorKind::Promoted), false) => 'p',
                 (Some(SuccessorKind::Replaces), false) => 'f',
                 (Some(SuccessorKind::Replaces), true) => 'F',
                 other => panic!("{other:?}"),
@@ -33,30 +32,30 @@ fn verdicts(evidence: &Evidence, accepts_loss: bool, has_target: bool) -> String
 
 #[test]
 fn each_method_intent_and_kind_of_evidence_has_its_verdict() {
-    const GO: &str = "-xf -xf -xf -xp";
-    const WHOLE: &str = "-xF -xF -FF -xp";
+    const GO: &str = "-xf -xf -xf -xf";
+    const WHOLE: &str = "-xF -xF -FF -xF";
     for (handover, seconds, kind, plain, with_accepted_loss, with_target) in [
         (Impossible, 0, None, GO, GO, GO),
-        (Unasked, 0, None, "-xa -xa -xa -xp", GO, GO),
+        (Unasked, 0, None, "-xa -xa -xa -xa", GO, GO),
         (Unasked, 12, None, GO, GO, GO),
-        (Asked, 11, None, "-xw -xw -ww -xp", GO, GO),
+        (Asked, 11, None, "-xw -xw -ww -xw", GO, GO),
         (Asked, 12, Some(LastSeen), GO, GO, GO),
-        (Answered, 29, None, "-xw -xw -ww -xp", GO, GO),
-        (Answered, 30, None, "-xx -xx -xx -xp", GO, GO),
-        (Demoted, 29, Some(Guess), "-xw -xw -ww -xx", "-xw -xw -ww -xp", GO),
-        (Demoted, 30, None, "-xx -xx -xx -xp", GO, GO),
+        (Answered, 29, None, "-xw -xw -ww -xw", GO, GO),
+        (Answered, 30, None, "-xx -xx -xx -xx", GO, GO),
+        (Demoted, 29, Some(Guess), "-xw -xw -ww -xw", "-xw -xw -ww -xw", GO),
+        (Demoted, 30, None, "-xx -xx -xx -xx", GO, GO),
         (Ended, 0, Some(Notice), WHOLE, WHOLE, GO),
-        (Ended, 0, Some(Guess), "-xF -xF -FF -xx", WHOLE, GO),
+        (Ended, 0, Some(Guess), WHOLE, WHOLE, GO),
         (Ended, 0, Some(LastSeen), WHOLE, WHOLE, GO),
         (Ended, 0, Some(Revocable), GO, GO, GO),
-        (Ended, 0, Some(Outdated), "-xf -xf -xx -xp", GO, GO),
+        (Ended, 0, Some(Outdated), "-xf -xf -xx -xf", GO, GO),
         (Unasked, 0, Some(Guess), "-xa -xa -xx -xx", GO, GO),
-        (Unasked, 0, Some(Outdated), "-xa -xa -xx -xp", GO, GO),
+        (Unasked, 0, Some(Outdated), "-xa -xa -xx -xa", GO, GO),
         (Impossible, 0, Some(Unreadable), "-xf -xx -xx -xx", GO, "-xf -xx -xf -xx"),
         (Unasked, 0, Some(Replaced), "-xa -xx -xx -xx", GO, "-xf -xx -xf -xx"),
         (Unasked, 0, Some(Claimed), "-xa -xa -xx -xx", GO, "-xf -xf -xf -xx"),
-        (Unasked, 0, Some(Dismissed), "-xa -xx -xa -xp", GO, "-xf -xx -xf -xp"),
-        (Ended, 0, Some(Dismissed), "-xF -xx -FF -xp", WHOLE, "-xf -xx -xf -xp"),
+        (Unasked, 0, Some(Dismissed), "-xa -xx -xa -xa", GO, "-xf -xx -xf -xf"),
+        (Ended, 0, Some(Dismissed), "-xF -xx -FF -xF", WHOLE, "-xf -xx -xf -xf"),
         (Unasked, 0, Some(Unreplayed), "xxx xxx xxx xxx", GO, "xxx xxx xxx xxx"),
         (Impossible, 0, Some(MajorityListens), "-xx -xx -xx -xx", GO, "-xx -xx -xx -xx"),
         (Impossible, 0, Some(MajorityAnswers), "-xx -xx -xx -xx", "-xx -xx -xx -xx", "-xx -xx -xx -xx"),
@@ -81,7 +80,8 @@ fn refusal_of(method: RestoreMethod, handover: Handover, kinds: &[Kind]) -> Stri
 fn a_refusal_names_all_that_the_consent_would_waive() {
     assert_eq!(
         refusal_of(RestoreMethod::Recover, Impossible, &[LastSeen, Unreadable, Notice, Replaced]),
-        "Unreadable; also, Replaced; also, LastSeen; to go on nevertheless, add --allow-data-loss"
+        "Unreadable; also, Replaced; also, LastSeen; to go on nevertheless, even without the last commits of the old cluster, \
+         add --allow-data-loss"
     );
     assert_eq!(
         refusal_of(RestoreMethod::Promote, Asked, &[Unreplayed, Guess]),

@@ -369,7 +369,7 @@ server_settings! {
         switch, ToString::to_string;
 
     /// This node joins as a standby that never votes and is never promoted, so that nothing waits for it: a read replica, or a
-    /// spare; cannot be changed once the node is a member
+    /// spare; later, members set-vote decides
     non_voter: bool = "false", Switch, "true or false",
         switch, ToString::to_string;
 

@@ -75,6 +75,13 @@ class Clusters:
             cluster.is_fenced = True
             self._choose()
 
+    def forget_writable_before(self, asked_at: float) -> None:
+        """All nodes were asked at `asked_at`, so a primary that has not repeated its word no longer outweighs a successor."""
+        for cluster in self._known.values():
+            if cluster.writable_at < asked_at:
+                cluster.writable_at = -math.inf
+        self._choose()
+
     def _choose(self) -> None:
         known = self._known.values()
         replaced = {cluster.replaces for cluster in known}

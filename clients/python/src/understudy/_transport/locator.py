@@ -292,7 +292,10 @@ class Locator:
         """Waits for new answers, because one cluster may have been fenced since its last one."""
         with self._mutex:
             is_current = all(report.valid_at >= since or report.is_silent(now) for report in self._reports.values())
-            if is_current and self._clusters.conflict:
+            if not is_current:
+                return
+            self._clusters.forget_writable_before(since)
+            if self._clusters.conflict:
                 raise WrongCluster(f"{self._clusters.conflict}; give endpoints of one cluster")
 
     def _learn(self, report: _Report) -> list[Node]:

@@ -91,7 +91,7 @@ impl<'a> Bank<'a> {
             let first = self.random.below(self.commits.len() - 1);
             let mut line = format!("-o json undo --apply --since {}", self.commits[first]);
             line.extend((round % 2 == 1).then(|| format!(" --until {}", self.random.pick(&self.commits[first..]))));
-            line.extend(is_whole.then_some(" --whole-commits"));
+            line.push_str(if is_whole { " --whole-commits" } else { " --split-commits" });
 
             // Nothing can stand in the way of the first undo.
             let printed = if round == 0 { self.site.run(&line).await? } else { self.under_transfers(&line).await? };

@@ -267,7 +267,7 @@ async fn an_undo_leaves_keys_alone_whose_source_may_have_later_work() -> Result<
     };
     assert_eq!(left_by(&["--whole-commits"]).await?, 3);
     assert_eq!(b.values(&keys).await?, ["wrong"; 4]);
-    assert_eq!(left_by(&[]).await?, 3);
+    assert_eq!(left_by(&["--split-commits"]).await?, 3);
     assert_eq!(left_by(&["--key", "k/asked", "--include-not-streaming"]).await?, 0);
     assert_eq!(b.values(&keys).await?, ["", "wrong", "wrong", ""]);
 
@@ -275,12 +275,12 @@ async fn an_undo_leaves_keys_alone_whose_source_may_have_later_work() -> Result<
     b.resume(None).await?;
     b.catch_up().await?;
     a.cluster.freeze(NODE)?;
-    assert_eq!(left_by(&[]).await?, 1);
+    assert_eq!(left_by(&["--split-commits"]).await?, 1);
 
     a.cluster.thaw(NODE)?;
     b.catch_up().await?;
     b.await_state(SubscriptionState::Streaming, "").await?;
-    assert_eq!(left_by(&[]).await?, 0);
+    assert_eq!(left_by(&["--split-commits"]).await?, 0);
     assert_eq!(b.values(&keys).await?, ["", "paid", "", ""]);
     tokio::try_join!(a.finish(), b.finish()).map(drop)
 }

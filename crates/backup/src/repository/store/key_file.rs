@@ -55,7 +55,8 @@ impl KeyFile {
         let unusable = |reason: String| KeyError::File { path: path.to_owned(), reason };
         let bytes = content(path).map_err(|error| unusable(error.to_string()))?;
 
-        let text = decode_text(&bytes).map_err(|error| unusable(error.to_string()))?;
+        // A comment may have any encoding. The keys are ASCII, and have a checksum.
+        let text = decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
         let parse = || {
             let file = IdentityFile::from_buffer(lines.join("\n").as_bytes()).ok()?;
@@ -115,6 +116,14 @@ mod tests {
     use std::os::fd::AsRawFd;
 
     use super::*;
+
+    #[test]
+    fn a_comment_may_be_in_latin_1() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let key = x25519::Identity::generate().to_string();
+        std::fs::write(&file, [b"# Schl\xFCssel\n", key.expose_secret().as_bytes()].concat()).unwrap();
+        assert_eq!(KeyFile::read(file.path()).unwrap().identities.len(), 1);
+    }
 
     #[test]
     fn a_pipe_has_the_same_content_each_time() {

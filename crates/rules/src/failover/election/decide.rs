@@ -1,6 +1,6 @@
 //! Decides an election, and when it gives up WAL.
 //!
-//! The winner needs all WAL up to S, and fetches what it lacks. A fetch can fail, or take minutes on a thin link, while the
+//! The winner needs all WAL up to the switch point S, and fetches what it lacks. A fetch can fail, or take minutes on a thin link, while the
 //! cluster has no primary (INV-ALIVE). So [`decide`] tries the election again without the **sources** of that WAL:
 //!
 //! | the attempt ends with | the next attempt gives up | when |
@@ -9,7 +9,10 @@
 //! | no candidate, because none reaches the newest WAL | all nodes with that WAL | not early, unless a fetch was given up |
 //! | a fetch that works | all nodes with the WAL to fetch | [late](Patience::Late), unless [that WAL matters](Attempt::needless_sources) |
 //!
-//! The last attempt that finds a winner decides. Giving up is safe, because every attempt must [qualify](super::qualify) with the
+//! The last attempt that finds a winner decides, or in its place a node that needs no fetch: an [equally fit](Attempt::equally_fit)
+//! one, or the [last resort](Attempt::last_resort).
+//!
+//! Giving up is safe, because every attempt must [qualify](super::qualify) with the
 //! nodes that are left: the WAL that it does without has no commit that was acknowledged at `remote_write` or above. In mode
 //! `async`, that WAL counts for `max_lag_on_failover`. The folder `transcripts` has an example of each case.
 
@@ -53,7 +56,7 @@ pub fn decide(
         return outcome;
     }
 
-    // The last attempt that has not followed a failure. A fetch that works is measured against all its WAL.
+    // Still counts the sources whose fetch has failed. Their WAL may matter, so a fetch that works is not given up because of them.
     let mut unfailed = attempt.clone();
     let mut decided = outcome.clone();
     loop {

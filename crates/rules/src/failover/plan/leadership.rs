@@ -39,7 +39,7 @@ pub fn is_fit_to_lead(state: &ClusterState, nodes: &Assessment) -> bool {
 pub(super) fn better_leader(state: &ClusterState, nodes: &Assessment, leading_ms: u64) -> Option<NodeId> {
     let timeout_ms = state.settings.primary_timeout_ms;
     let (primary, mine) = (state.primary()?, &nodes.of(nodes.me)?.report);
-    if leading_ms < timeout_ms || state.is_swapping {
+    if leading_ms < timeout_ms || (state.is_swapping && state.leaving.is_none()) {
         return None;
     }
     let voters = state.present_voters();

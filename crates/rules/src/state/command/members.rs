@@ -180,7 +180,7 @@ pub(super) fn finish_removal(state: &ClusterState, node: NodeId) -> Result<Clust
     if state.leaving != Some(node) || state.next_to_drop().is_some() {
         return Err(Rejection::NotLeaving { node });
     }
-    Ok(ClusterState { leaving: None, leaving_stays: false, ..state.clone() })
+    Ok(ClusterState { leaving: None, leaving_stays: false, is_swapping: false, ..state.clone() })
 }
 
 /// See [`super::Command::AdmitName`].

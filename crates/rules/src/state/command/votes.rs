@@ -43,20 +43,32 @@ pub(super) fn begin_swap(state: &ClusterState, spare: NodeId) -> Result<ClusterS
     Ok(ClusterState { is_swapping: true, ..give_vote(state, spare)? })
 }
 
-/// If the cluster has come to need both voters, for example through a new setting, both keep their votes.
+/// The swap is over when that vote is gone. If the cluster has come to need both voters, for example through a new setting, both
+/// keep their votes.
 pub(super) fn end_swap(state: &ClusterState) -> Result<ClusterState, Rejection> {
     check_no_election(state)?;
-    let primary = state.primary().map(|primary| primary.node);
-    let other = state.present_and_future_voters().find(|node| Some(*node) != primary);
-    let Some(other) = other.filter(|_| state.is_swapping) else {
-        return Err(Rejection::CannotSwap { why: "the swap has ended".to_owned() });
+    let Some(primary) = state.primary().map(|primary| primary.node).filter(|_| state.must_end_swap()) else {
+        return Err(Rejection::CannotSwap { why: "the swap is ending already".to_owned() });
     };
 
     let ended = ClusterState { is_swapping: false, ..state.clone() };
-    Ok(take_vote(&ended, other).unwrap_or(ended))
+    let other = state.present_and_future_voters().find(|node| *node != primary);
+    let next = match other {
+        // The node was elected while it gave up its vote. It joins again, and the next EndSwap takes the other vote.
+        _ if state.leaving == Some(primary) => give_vote(&ended, primary).ok(),
+        Some(other) => take_vote(&ended, other).ok(),
+        None => None,
+    };
+    Ok(next.map_or(ended, |next| ClusterState { is_swapping: true, ..next }))
 }
 
 impl ClusterState {
+    /// Whether a swap that nobody continues needs [`super::Command::EndSwap`] now. A primary that is joining finishes that first.
+    pub fn must_end_swap(&self) -> bool {
+        let primary = self.primary().map(|primary| primary.node);
+        self.is_swapping && self.joining != primary && (self.leaving.is_none() || self.leaving == primary)
+    }
+
     /// Checks that `spare` could be the sole voter in the place of the present one.
     pub fn can_swap_with(&self, spare: NodeId) -> Result<(), Rejection> {
         let present = member(self, spare)?;

@@ -119,6 +119,19 @@ fn a_swap_ends_with_the_vote_of_whichever_node_is_the_primary() {
 }
 
 #[test]
+fn a_swap_also_ends_if_the_node_that_gives_up_its_vote_is_elected() {
+    let mut state = cluster(1);
+    run(&mut state, &[Step::BeginSwap(2), Step::AddVoter(2), Step::FinishJoin(2), Step::EndSwap]).unwrap();
+    assert!(!state.must_end_swap());
+
+    state.history.last_mut().unwrap().node = id(2);
+    run(&mut state, &[Step::EndSwap]).unwrap();
+    assert!(!state.must_end_swap());
+    run(&mut state, &[Step::FinishJoin(2), Step::EndSwap, Step::Drop(1), Step::FinishRemoval(1)]).unwrap();
+    assert_eq!((state.present_voters(), state.is_swapping), (ids(&[2]), false));
+}
+
+#[test]
 fn a_swap_begins_only_if_it_can_end() {
     let mut delayed = cluster(1);
     delayed.members.entry(id(2)).and_modify(|n2| n2.tags.apply_delay_ms = 1);
@@ -131,6 +144,7 @@ fn a_swap_begins_only_if_it_can_end() {
     let mut state = cluster(1);
     run(&mut state, &[Step::BeginSwap(2), Step::AddVoter(2), Step::FinishJoin(2)]).unwrap();
     state.settings.sync_mode = SyncMode::Required;
+    state.sync.acks = 1;
     run(&mut state, &[Step::EndSwap]).unwrap();
     assert_eq!((state.is_swapping, state.leaving, state.timeline()), (false, None, TimelineId::FIRST));
 }
