@@ -11,6 +11,7 @@ pub(crate) mod changes;
 pub(crate) mod digests;
 pub(crate) mod leases;
 pub(crate) mod prepared;
+mod remembering;
 mod usage;
 pub(crate) mod writer;
 
@@ -22,6 +23,7 @@ use understudy_store::{CountedPage, KeyRange, Scan, ScanEntry, ScanPage, Snapsho
 use understudy_types::limits::TXN_PAGES_MAX;
 use understudy_types::{Lsn, Position};
 
+use self::remembering::Remembering;
 use crate::engine::Engine;
 use crate::error::ReadError;
 use crate::txn::evaluate::{Evaluation, item};
@@ -123,7 +125,8 @@ impl Engine {
         let now_ms = self.read(position.lsn, |overlay| overlay.clock_ms())?;
 
         let before = Lsn::new(position.lsn.get().saturating_sub(1));
-        let mut result = self.read(before, |overlay| Evaluation::new(overlay, &Author::ANYONE, now_ms).run(txn))?;
+        let run = |overlay: &mut TxnOverlay<'_>| Evaluation::new(overlay, &Author::ANYONE, now_ms).run(txn);
+        let mut result = self.read_snapshot(before, |snapshot| with_overlay(&mut Remembering::new(snapshot), run))?;
         result.written_at(position);
         Ok(result)
     }
