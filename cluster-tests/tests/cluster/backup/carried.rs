@@ -134,8 +134,8 @@ async fn a_load_sets_the_remaining_times_of_a_dump() -> Result<()> {
     let twice = r#"{"key":"a","value":"1","ttl_ms":3600000} {"key":"a","value":"2"}
                    {"key":"b","value":"1"} {"key":"b","value":"2","ttl_ms":3600000}"#;
     for (prefix, flags, counts, expected) in [
-        ("single/", &[][..], [4, 0], ["a=2 never", "b=2 hour"]),
-        ("batch/", &["--batch", "4"], [4, 0], ["a=2 never", "b=2 hour"]),
+        ("single/", &["--batch", "1"][..], [4, 0], ["a=2 never", "b=2 hour"]),
+        ("batch/", &[], [4, 0], ["a=2 never", "b=2 hour"]),
         ("absent/", &["--if-absent"], [2, 2], ["a=1 hour", "b=1 never"]),
     ] {
         assert_eq!(load(twice, &[&["--prefix", prefix], flags].concat()).await?, json!(counts));

@@ -94,6 +94,7 @@ impl Loader {
             ["--prefix", "pass/{pass}/{file}/"],
             ["--in-flight", &in_flight],
             ["--rate", &rate],
+            ["--batch", "1"],
         ];
         let mut arguments = vec![OsStr::new("load"), input.as_os_str(), OsStr::new("--acks"), path.as_os_str()];
         arguments.extend(flags.concat().into_iter().map(OsStr::new));

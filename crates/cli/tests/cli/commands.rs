@@ -340,13 +340,30 @@ fn a_refused_commit_is_counted_as_failed_and_reported_with_its_record() {
 }
 
 #[test]
+fn a_refused_batch_is_sent_again_up_to_the_record_that_is_refused() {
+    let cluster = Cluster::start(1, Some(0));
+    let refuse = || Step::Refuse(RpcError::invalid_argument("no such thing"));
+    let load = || run_with_input(&cluster.address(0), &["load", "-", "-o", "json"], "key,value\na,1\nb,2\nc,3\n");
+    let counts =
+        |out: &str| ["acknowledged", "failed", "not_sent"].map(|count| json(out)[count].as_u64().expect(count));
+
+    cluster.script(0, [refuse(), refuse()]);
+    let refused = load();
+    assert_eq!((refused.code, counts(&refused.out)), (1, [0, 1, 2]));
+    assert!(refused.err.contains("standard input, line 2: record not acknowledged: no such thing"), "{}", refused.err);
+
+    cluster.script(0, [refuse()]);
+    assert_eq!((counts(&load().out), cluster.commit_count()), ([3, 0, 0], 3));
+}
+
+#[test]
 fn a_load_continues_after_a_failover() {
     let mut cluster = Cluster::start(3, Some(0));
     let dir = tempfile::tempdir().expect("a directory");
     let input = dir.path().join("records.jsonl");
     let record = |i: usize| format!("{{\"key\":\"k{i}\",\"value\":\"v\"}}\n");
     std::fs::write(&input, (0..2_000).map(record).collect::<String>()).expect("a file");
-    let mut load = command(&cluster.address(0), &["load", "-o", "json", input.to_str().expect("text")]);
+    let mut load = command(&cluster.address(0), &["load", "--batch", "1", "-o", "json", input.to_str().expect("text")]);
     let load = load.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the binary runs");
     while cluster.commit_count() < 200 {
         std::thread::yield_now();
@@ -365,7 +382,8 @@ fn a_signal_ends_a_load_with_an_exact_summary() {
     let dir = tempfile::tempdir().expect("a directory");
     let input = dir.path().join("records.jsonl");
     std::fs::write(&input, "{\"key\":\"k\",\"value\":\"v\"}\n".repeat(10)).expect("a file");
-    let args = ["load", "-o", "json", "--passes", "0", "--prefix", "{pass}/", input.to_str().expect("text")];
+    let args =
+        ["load", "--batch", "1", "-o", "json", "--passes", "0", "--prefix", "{pass}/", input.to_str().expect("text")];
     let mut load = command(&cluster.address(0), &args);
     let load = load.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the binary runs");
     while cluster.commit_count() < 100 {

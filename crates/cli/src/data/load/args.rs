@@ -24,7 +24,7 @@ pub struct LoadArgs {
     /// Maximum number of parallel commits
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub in_flight: u16,
-    /// Records per commit [default: 1; for dumps 1000]
+    /// Records per commit [default: up to 1000, as many as have arrived]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub batch: Option<u32>,
     /// Skip keys that exist already, instead of overwriting their values

@@ -66,7 +66,7 @@ impl Parser {
     }
 
     /// Whether the last record, or the last error, was in a dump.
-    pub fn is_in_dump(&self) -> bool {
+    fn is_in_dump(&self) -> bool {
         matches!(&self.syntax, Syntax::Json(json) if json.is_in_dump())
     }
 

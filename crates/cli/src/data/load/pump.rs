@@ -1,11 +1,14 @@
 //! Sends the commits of a load in parallel, limited in number and bytes. Two commits with a common key are never in
 //! flight together.
 //!
+//! The records of a commit that was refused are sent again one by one, before any others, so that the load stops at the first
+//! one that is refused. Batches whose size the user has chosen stay whole.
+//!
 //! The pump stops reading input when the input ends or is invalid, when a commit is refused or has an unknown outcome,
 //! or at a signal. It then waits for the commits in flight. A second signal ends this wait, and the commits without an
 //! answer are counted as unknown.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -24,6 +27,8 @@ use crate::data::load::write::{Mode, Outcome};
 
 /// A batch with the results of its commits: one for all records, or one for each.
 struct Answered {
+    /// The number of its first record in the whole load.
+    first: u64,
     batch: Batch,
     results: Vec<Outcome>,
     at_us: u64,
@@ -33,6 +38,7 @@ pub struct Pump {
     client: Client,
     mode: Mode,
     in_flight_max: usize,
+    may_split: bool,
     acks: Option<Acks>,
     progress: LoadProgress,
     account: LoadSummary,
@@ -40,6 +46,11 @@ pub struct Pump {
     keys: HashSet<Bytes>,
     bytes: usize,
     records: u64,
+    /// The number of the next record of the input.
+    next_number: u64,
+    /// The records of refused commits, by their numbers.
+    singles: BTreeMap<u64, Record>,
+    is_single_in_flight: bool,
     problem: Option<LoadError>,
 }
 
@@ -54,6 +65,7 @@ impl Pump {
                 pace: Pace::default(),
             },
             in_flight_max: usize::from(args.in_flight),
+            may_split: !args.if_absent && args.batch.is_none(),
             acks,
             progress,
             account: LoadSummary::default(),
@@ -61,6 +73,9 @@ impl Pump {
             keys: HashSet::new(),
             bytes: 0,
             records: 0,
+            next_number: 0,
+            singles: BTreeMap::new(),
+            is_single_in_flight: false,
             problem: None,
         }
     }
@@ -81,8 +96,11 @@ impl Pump {
                 self.account.not_sent += waiting.take().map_or(0, |batch| batch.records.len() as u64);
             }
             if let Some(batch) = waiting.take_if(|batch| self.admits(batch)) {
-                self.send(batch);
+                let first = self.next_number;
+                self.next_number += batch.records.len() as u64;
+                self.send(first, batch);
             }
+            self.send_single();
             if self.in_flight.is_empty() && waiting.is_none() && !open {
                 break;
             }
@@ -111,6 +129,7 @@ impl Pump {
             self.progress.update(self.account.acknowledged, self.in_flight.len());
         }
         self.progress.finish();
+        self.account.not_sent += self.singles.len() as u64;
         self.account.close(began.elapsed());
         (self.account, self.problem)
     }
@@ -120,34 +139,65 @@ impl Pump {
         let fits = self.in_flight.is_empty() || self.bytes + batch.bytes <= self.mode.pace.window_bytes();
         self.in_flight.len() < self.in_flight_max
             && fits
+            && !self.sends_singles()
             && !batch.records.iter().any(|record| self.keys.contains(&record.key))
     }
 
-    fn send(&mut self, batch: Batch) {
+    fn sends_singles(&self) -> bool {
+        self.is_single_in_flight || !self.singles.is_empty()
+    }
+
+    /// An invalid line comes after all these records, so it does not stop them.
+    fn send_single(&mut self) {
+        let may_go_on = matches!(self.problem, None | Some(LoadError::Malformed { .. }));
+        if may_go_on
+            && self.in_flight.is_empty()
+            && let Some((number, record)) = self.singles.pop_first()
+        {
+            let mut batch = Batch::default();
+            batch.push(record);
+            self.is_single_in_flight = true;
+            self.send(number, batch);
+        }
+    }
+
+    fn send(&mut self, first: u64, batch: Batch) {
         self.bytes += batch.bytes;
         self.records += batch.records.len() as u64;
         self.keys.extend(batch.records.iter().map(|record| record.key.clone()));
         let (client, mode) = (self.client.clone(), self.mode.clone());
         self.in_flight.spawn(async move {
             let results = mode.write(&client, &batch).await;
-            Answered { batch, results, at_us: unix_us() }
+            Answered { first, batch, results, at_us: unix_us() }
         });
     }
 
     fn settle(&mut self, answered: Answered) {
-        let Answered { batch, results, at_us } = answered;
+        let Answered { first, batch, results, at_us } = answered;
         self.bytes -= batch.bytes;
         self.records -= batch.records.len() as u64;
         for record in &batch.records {
             self.keys.remove(&record.key);
         }
+
+        // A single record also waits for its turn while an earlier one may still be refused.
+        let is_first = batch.records.len() == 1 && self.in_flight.is_empty() && self.singles.is_empty();
+        let is_single = std::mem::take(&mut self.is_single_in_flight) || is_first;
+        if self.may_split
+            && !is_single
+            && matches!(results[..], [Err(ClientError::Invalid { .. } | ClientError::Aborted { .. })])
+        {
+            self.singles.extend((first..).zip(batch.records));
+            return;
+        }
+
         let commits = batch.records.chunks(batch.records.len() / results.len());
         for (records, result) in commits.zip(results) {
-            self.settle_commit(&batch, records, result, at_us);
+            self.settle_commit(records, result, at_us);
         }
     }
 
-    fn settle_commit(&mut self, batch: &Batch, records: &[Record], result: Outcome, at_us: u64) {
+    fn settle_commit(&mut self, records: &[Record], result: Outcome, at_us: u64) {
         if matches!(result, Ok(Some(_)) | Err(ClientError::Unknown { .. })) {
             records.iter().for_each(|record| self.account.note_written(&record.key));
         }
@@ -175,8 +225,12 @@ impl Pump {
                 }
                 // An error in a later line would claim that these records are loaded.
                 self.problem.take_if(|problem| matches!(problem, LoadError::Malformed { .. }));
-                let file = batch.file.to_string();
-                self.problem.get_or_insert(LoadError::NotAcknowledged { file, line: batch.line, source: error });
+                let Record { file, line, .. } = &records[0];
+                self.problem.get_or_insert(LoadError::NotAcknowledged {
+                    file: file.to_string(),
+                    line: *line,
+                    source: error,
+                });
             }
         }
     }

@@ -1,14 +1,18 @@
 //! Reads the input files in a separate thread, and passes their records on in batches.
 
+use std::cell::RefCell;
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::mpsc;
 use understudy_types::limits::{self, BATCH_COMMITS_MAX, TXN_STEPS_MAX};
 
@@ -18,9 +22,10 @@ use crate::data::load::encoding::Encodings;
 use crate::data::load::input::Input;
 use crate::data::load::parser::Parser;
 
-/// The default number of records in a batch of a dump, and with `--if-absent`. In other files each record is a commit,
-/// because an application may have written them to be loaded like that.
-const DUMP_BATCH: usize = BATCH_COMMITS_MAX;
+/// A load with a limited rate sends at least this many batches a second, if it has the records.
+const BATCHES_PER_SECOND_MIN: usize = 100;
+/// A batch that is not full is sent when its input has paused for this long.
+const INPUT_PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
 /// The maximum size of a batch in bytes, unless it is a single record. A commit must fit into a WAL segment, which may be
 /// as small as 1 MiB.
 const BATCH_BYTES_MAX: usize = 512 << 10;
@@ -46,6 +51,9 @@ pub struct Record {
     pub key: Bytes,
     pub value: Bytes,
     pub ttl: Option<Duration>,
+    /// Where it begins.
+    pub file: Arc<str>,
+    pub line: u64,
 }
 
 impl Record {
@@ -60,16 +68,21 @@ impl Record {
 }
 
 /// The records that are sent together.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Batch {
     pub records: Vec<Record>,
     /// The size of all keys and values, and of what their TTLs add.
     pub bytes: usize,
     /// Only a transaction can set a TTL. With `--if-absent`, such a batch has one record.
     pub has_ttl: bool,
-    /// The file and the line of the first record.
-    pub file: Arc<str>,
-    pub line: u64,
+}
+
+impl Batch {
+    pub fn push(&mut self, record: Record) {
+        self.has_ttl |= record.ttl.is_some();
+        self.bytes += record.commit_bytes();
+        self.records.push(record);
+    }
 }
 
 /// The input files, and how to read them.
@@ -79,8 +92,9 @@ pub struct Source {
     encodings: Encodings,
     prefix: String,
     passes: u64,
-    /// `None` means the default of the format.
-    batch: Option<usize>,
+    records_max: usize,
+    /// Whether the user has chosen the size of a batch, so that a pause of the input does not end it.
+    has_fixed_batches: bool,
     if_absent: bool,
     /// The time between two records; zero for no limit.
     interval: Duration,
@@ -106,16 +120,15 @@ impl Source {
             });
             checked.map_err(|source| LoadError::Io { what: "open", file: shown(path), source })?;
         }
+        let at_rate = if args.rate == 0 { usize::MAX } else { args.rate as usize / BATCHES_PER_SECOND_MIN };
         Ok(Self {
             files: args.files.clone(),
             format: args.format,
             encodings: args.encodings,
             prefix: args.prefix.clone(),
             passes: if args.passes == 0 { u64::MAX } else { args.passes },
-            batch: match args.if_absent {
-                true => Some(DUMP_BATCH),
-                false => args.batch.map(|batch| usize::try_from(batch).unwrap_or(usize::MAX)),
-            },
+            records_max: args.batch.map_or(at_rate.clamp(1, BATCH_COMMITS_MAX), |batch| batch as usize),
+            has_fixed_batches: args.batch.is_some(),
             if_absent: args.if_absent,
             interval: Duration::from_secs(1).checked_div(args.rate).unwrap_or_default(),
         })
@@ -131,7 +144,8 @@ impl Source {
     /// pipe can be read only once; its end is checked when it is reached.
     fn verify(&self, bytes_read: &Arc<AtomicU64>) -> Result<(), LoadError> {
         let is_file = |path: &&PathBuf| !is_stdin(path) && path.is_file();
-        let verified = self.files.iter().filter(is_file).try_for_each(|path| self.open(path, bytes_read)?.verify());
+        let verified =
+            self.files.iter().filter(is_file).try_for_each(|path| self.open(path, bytes_read, None)?.verify());
         bytes_read.store(0, Ordering::Relaxed);
         match verified {
             Err(LoadError::Malformed { file, line, what }) => Err(LoadError::Damaged { file, line, what }),
@@ -139,20 +153,27 @@ impl Source {
         }
     }
 
-    fn open(&self, path: &Path, bytes_read: &Arc<AtomicU64>) -> Result<Parser, LoadError> {
+    /// `waiting` is flushed whenever the input pauses.
+    fn open(
+        &self,
+        path: &Path,
+        bytes_read: &Arc<AtomicU64>,
+        waiting: Option<Rc<RefCell<Batcher>>>,
+    ) -> Result<Parser, LoadError> {
         let name = shown(path);
-        let inner: Box<dyn Read> = match is_stdin(path) {
-            true => Box::new(io::stdin()),
-            false => match File::open(path) {
-                Ok(file) => Box::new(file),
-                Err(source) => return Err(LoadError::Io { what: "open", file: name, source }),
-            },
-        };
-        let counted = Counted { inner, bytes_read: Arc::clone(bytes_read), has_ended: false };
+        let file =
+            if is_stdin(path) { io::stdin().as_fd().try_clone_to_owned().map(File::from) } else { File::open(path) };
+        let file = file.map_err(|source| LoadError::Io { what: "open", file: name.clone(), source })?;
+        let counted = Counted { file, bytes_read: Arc::clone(bytes_read), has_ended: false, waiting };
         Parser::new(self.format, self.encodings, Input::open(Box::new(counted), name.into())?)
     }
 
-    fn read(&self, bytes_read: &Arc<AtomicU64>, out: &mut Batcher, warn: &dyn Fn(String)) -> Result<(), LoadError> {
+    fn read(
+        &self,
+        bytes_read: &Arc<AtomicU64>,
+        out: &Rc<RefCell<Batcher>>,
+        warn: &dyn Fn(String),
+    ) -> Result<(), LoadError> {
         self.verify(bytes_read)?;
         for pass in 1..=self.passes {
             // Later passes would repeat the warnings.
@@ -160,7 +181,7 @@ impl Source {
             let mut records = 0;
             for path in &self.files {
                 records += self.read_file(pass, path, bytes_read, out, warn)?;
-                if out.closed {
+                if out.borrow().closed {
                     return Ok(());
                 }
             }
@@ -178,23 +199,23 @@ impl Source {
         pass: u64,
         path: &Path,
         bytes_read: &Arc<AtomicU64>,
-        out: &mut Batcher,
+        out: &Rc<RefCell<Batcher>>,
         warn: &dyn Fn(String),
     ) -> Result<u64, LoadError> {
         let name: Arc<str> = shown(path).into();
-        let mut parser = self.open(path, bytes_read)?;
+        let mut parser = self.open(path, bytes_read, (!self.has_fixed_batches).then(|| Rc::clone(out)))?;
         let file_name = path.file_name().map_or_else(|| name.to_string(), |file| file.to_string_lossy().into_owned());
         let prefix = self.prefix.replace("{pass}", &pass.to_string()).replace("{file}", &file_name);
         let mut records = 0;
-        while !out.closed {
+        while !out.borrow().closed {
             let parsed = parser.next();
             parser.take_warnings().for_each(warn);
             let Some(parsed) = parsed? else { break };
             let key = [prefix.as_bytes(), &parsed.key].concat();
             limits::check_commit(std::iter::once((&key[..], &parsed.value[..])))
                 .map_err(|error| parser.refuse(parsed.line, &error.to_string()))?;
-            out.records_max = self.batch.unwrap_or(if parser.is_in_dump() { DUMP_BATCH } else { 1 });
-            out.push(Record { key: key.into(), value: parsed.value, ttl: parsed.ttl }, &name, parsed.line);
+            let ParsedRecord { value, ttl, line, .. } = parsed;
+            out.borrow_mut().push(Record { key: key.into(), value, ttl, file: Arc::clone(&name), line });
             records += 1;
         }
         if records == 0 {
@@ -213,7 +234,8 @@ fn shown(path: &Path) -> String {
 }
 
 struct Counted {
-    inner: Box<dyn Read>,
+    file: File,
+    waiting: Option<Rc<RefCell<Batcher>>>,
     bytes_read: Arc<AtomicU64>,
     /// A terminal reports its end only once, and would then wait for more.
     has_ended: bool,
@@ -224,7 +246,13 @@ impl Read for Counted {
         if self.has_ended || buffer.is_empty() {
             return Ok(0);
         }
-        let count = self.inner.read(buffer)?;
+        if let Some(waiting) = &self.waiting
+            && poll(&mut [PollFd::new(&self.file, PollFlags::IN)], Some(&INPUT_PAUSE)) != Ok(1)
+        {
+            waiting.borrow_mut().flush();
+        }
+
+        let count = self.file.read(buffer)?;
         self.has_ended = count == 0;
         self.bytes_read.fetch_add(count as u64, Ordering::Relaxed);
         Ok(count)
@@ -245,7 +273,7 @@ struct Batcher {
 }
 
 impl Batcher {
-    fn push(&mut self, record: Record, file: &Arc<str>, line: u64) {
+    fn push(&mut self, record: Record) {
         let (bytes, has_ttl) = (record.commit_bytes(), record.ttl.is_some());
         let is_alone = has_ttl && self.if_absent;
         let is_full = |open: &Batch| {
@@ -254,11 +282,8 @@ impl Batcher {
         if is_alone || self.open.as_ref().is_some_and(is_full) {
             self.flush();
         }
-        let empty = || Batch { records: Vec::new(), bytes: 0, has_ttl: false, file: Arc::clone(file), line };
-        let open = self.open.get_or_insert_with(empty);
-        open.has_ttl |= has_ttl;
-        open.records.push(record);
-        open.bytes += bytes;
+        let open = self.open.get_or_insert_default();
+        open.push(record);
         if is_alone || open.records.len() >= self.records_max {
             self.flush();
         }
@@ -290,9 +315,12 @@ pub fn batches(
 ) -> mpsc::Receiver<Result<Batch, LoadError>> {
     let (sender, receiver) = mpsc::channel(BATCHES_MAX);
     std::thread::spawn(move || {
-        let (if_absent, interval, due) = (source.if_absent, source.interval, Instant::now());
-        let mut out = Batcher { sender, records_max: 1, if_absent, interval, due, open: None, closed: false };
-        let result = source.read(&bytes_read, &mut out, &warn);
+        let Source { records_max, if_absent, interval, .. } = source;
+        let out = Batcher { sender, records_max, if_absent, interval, due: Instant::now(), open: None, closed: false };
+        let out = Rc::new(RefCell::new(out));
+        let result = source.read(&bytes_read, &out, &warn);
+
+        let mut out = out.borrow_mut();
         out.flush();
         if let Err(error) = result {
             out.send(Err(error));

@@ -1,4 +1,4 @@
-//! Writes one batch. Plain commits work with every server; only a batch with a TTL needs a transaction.
+//! Writes one batch. Only a batch with a TTL needs a transaction.
 
 use std::time::Instant;
 
@@ -103,7 +103,7 @@ impl Mode {
 
     fn txn(&self, records: &[Record]) -> Txn {
         let empty = self.level.into_iter().fold(self.series.txn(), Txn::level);
-        records.iter().fold(empty, |txn, Record { key, value, ttl }| {
+        records.iter().fold(empty, |txn, Record { key, value, ttl, .. }| {
             let txn = if self.if_absent { txn.when(Compare::absent(key.clone())) } else { txn };
             let put = Step::put(key.clone(), value.clone());
             txn.then(if let Some(ttl) = ttl { put.ttl(*ttl) } else { put })
@@ -148,7 +148,8 @@ mod tests {
 
     #[test]
     fn each_record_that_must_be_absent_has_a_request_id_of_its_own() {
-        let record = |key: &str| Record { key: key.to_owned().into(), value: "".into(), ttl: None };
+        let record =
+            |key: &str| Record { key: key.to_owned().into(), value: "".into(), ttl: None, file: "".into(), line: 1 };
         let mode = Mode { if_absent: true, ..Mode::default() };
         let commits = ["a", "b", "c"].map(|key| mode.commit(Part { records: &[record(key)], id: None }));
         let ids: HashSet<_> = commits.iter().map(Commit::id).collect();

@@ -44,7 +44,7 @@ fn the_format_is_detected_from_the_content() {
     let dir = tempfile::tempdir().expect("a directory");
     let (json, debian, empty) = (file(&dir, "j", JSON), file(&dir, "d", DEBIAN), file(&dir, "e", "\n\n"));
     let (batches, error) = read(&[&json, &empty, &debian]);
-    assert_eq!(batches, [["a"], ["b"], ["c"], ["pkg/x/1/all"]]);
+    assert_eq!(batches, [["a", "b", "c", "pkg/x/1/all"]]);
     assert_eq!(error, None);
     let (_, error) = read(&[&json, "--format", "deb822"]);
     assert!(error.expect("a refusal").contains("line 1"));
@@ -156,7 +156,7 @@ fn each_warning_is_given_once() {
     let source = Source::new(&args(&[&empty, &table, "--passes", "2"])).expect("a source");
     let (sender, warnings) = std::sync::mpsc::channel();
     let mut receiver = batches(source, Arc::default(), move |warning| sender.send(warning).expect("a receiver"));
-    assert_eq!(std::iter::from_fn(|| receiver.blocking_recv()).flatten().count(), 4);
+    assert_eq!(std::iter::from_fn(|| receiver.blocking_recv()).flatten().flat_map(|batch| batch.records).count(), 4);
     let expected = [
         format!("{empty} is empty: it has no records"),
         format!("{table}, line 2: keys that begin or end with a space are loaded with it"),
@@ -173,7 +173,30 @@ fn a_named_pipe_is_opened_only_once() {
     let source = Source::new(&args(&[pipe.to_str().expect("text")])).expect("a source");
     let mut receiver = batches(source, Arc::default(), drop);
     std::fs::write(&pipe, JSON).expect("the pipe has a reader");
-    assert_eq!(std::iter::from_fn(|| receiver.blocking_recv()).flatten().count(), 3);
+    assert_eq!(std::iter::from_fn(|| receiver.blocking_recv()).flatten().flat_map(|batch| batch.records).count(), 3);
+}
+
+#[test]
+fn the_records_of_a_slow_producer_do_not_wait_for_a_full_batch() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let pipe = dir.path().join("pipe");
+    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().expect("mkfifo runs").success());
+    let source = Source::new(&args(&[pipe.to_str().expect("text")])).expect("a source");
+    let mut receiver = batches(source, Arc::default(), drop);
+
+    let mut producer = File::create(&pipe).expect("the pipe has a reader");
+    for _ in 0..2 {
+        io::Write::write_all(&mut producer, JSON.as_bytes()).expect("the pipe has room");
+        assert_eq!(receiver.blocking_recv().expect("a batch").expect("valid records").records.len(), 3);
+    }
+}
+
+#[test]
+fn a_limited_rate_makes_small_batches() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let json = file(&dir, "j", JSON);
+    assert_eq!(read(&[&json, "--rate", "100"]).0, [["a"], ["b"], ["c"]]);
+    assert_eq!(read(&[&json, "--rate", "200"]).0, [vec!["a", "b"], vec!["c"]]);
 }
 
 #[test]
