@@ -141,5 +141,7 @@ def identity(release: Release) -> object:
     """The members, and the names, selectors and secrets of the objects."""
     kinds = "statefulsets,services,secrets,configmaps,serviceaccounts,pdb,pvc"
     objects = get(kinds, f"--selector=app.kubernetes.io/instance={release.name}")["items"]
+    # The chart of 0.6.0 lacks this Secret, which is a copy of the CA.
+    objects = [it for it in objects if it["metadata"]["name"] != f"{release.name}-trust"]
     selectors = {(it["kind"], it["metadata"]["name"]): it.get("spec", {}).get("selector") for it in objects}
     return release.node_ids(), selectors, [it["data"] for it in objects if it["kind"] == "Secret"]

@@ -151,10 +151,10 @@ impl NodeClient {
     pub async fn schedule_switchover(
         &self,
         to: &str,
-        at: SystemTime,
+        at: Option<SystemTime>,
     ) -> Result<v1::ScheduleSwitchoverResponse, Status> {
         let mut cluster = self.cluster.clone();
-        let request = v1::ScheduleSwitchoverRequest { to: to.to_owned(), at: Some(at.into()) };
+        let request = v1::ScheduleSwitchoverRequest { to: to.to_owned(), at: at.map(Into::into) };
         self.bounded(request, async |request| cluster.schedule_switchover(request).await).await
     }
 

@@ -126,7 +126,7 @@ def test_the_server_accepts_the_settings_and_the_certificates(tmp_path):
         "clusterSettings": {"max_wal_size": 2_000_000_000, "synchronous_standby_names": 'ANY 1 ("db-1", *)'},
         "restore": {
             "url": "s3://bucket/old",
-            "intent": "replace",
+            "intent": "copy",
             "toTime": "2026-12-17T07:15:00Z",
             "systemId": "0123456789abcdef",
         },

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use understudy_api::v1::Consistency;
 
 use super::{BACK_WITHIN, Case, others};
-use crate::network::{Fault, Traffic};
+use crate::network::{Fault, Rule, Traffic};
 use crate::node_client::{put_request, random_request_id};
 
 pub(super) const NON_VOTER: &str = "r1";
@@ -51,13 +51,15 @@ impl Case {
         let cluster = &self.scenario.cluster;
         let names = cluster.names();
         let primary = self.primary.clone();
-        let standbys = others(&names, &primary);
-        let holder = standbys.iter().find(|name| **name != self.leader).context("a standby")?.to_string();
-        let no_streams = Fault::unanswered(&primary, &others(&names, &holder), Some(Traffic::Replication));
+        let at_primary = cluster.client(&primary, CALL_TIMEOUT);
+        let listed = at_primary.status().await?.sync.context("a sync list")?.members;
+        let holder = listed.into_iter().find(|name| *name != self.leader).context("a sync standby")?;
+        let mut rest = others(&names, &primary);
+        rest.retain(|name| *name != holder);
+        let no_streams = Fault::only_small_packets(&primary, &rest);
 
         self.apply(&no_streams)?;
-        let at_primary = cluster.client(&primary, CALL_TIMEOUT);
-        at_primary.commit(put_request(random_request_id(), b"order", b"paid")).await?;
+        at_primary.commit(put_request(random_request_id(), b"order", &[0; 10 * Rule::SMALL_PACKET_BYTES])).await?;
         cluster.client(&self.leader, CALL_TIMEOUT / 2).set_vote(&holder, false).await.ok();
         for name in [&primary, &holder] {
             self.scenario.cluster.kill9(name)?;

@@ -78,7 +78,9 @@ pub fn operate(cluster: &Cluster, plan: &Plan, restarts: Restarts) -> impl Futur
             let outcome = match action {
                 Action::Set => set(client, random.pick(&SETTINGS), voters, lacks_spare).await,
                 Action::SwitchOver => client.switchover(to).await.map(|done| format!("{done:?}")),
-                Action::Schedule => client.schedule_switchover(to, time() + AHEAD).await.map(|done| done.scheduled),
+                Action::Schedule => {
+                    client.schedule_switchover(to, Some(time() + AHEAD)).await.map(|done| done.scheduled)
+                }
                 Action::FailOver => client.failover(to).await.map(|done| format!("{done:?}")),
                 Action::Restart => client.restart().await.map(|done| {
                     restarts.record(&done.name, Instant::now());

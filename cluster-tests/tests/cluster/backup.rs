@@ -10,7 +10,7 @@ mod command_standby;
 mod dump;
 pub mod encryption;
 mod evidence;
-mod fences;
+pub mod fences;
 pub mod receive;
 pub mod recovery;
 mod restore;

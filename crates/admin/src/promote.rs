@@ -98,7 +98,7 @@ impl Admin {
             if view.cluster.has_sole_voter() && view.cluster.is_non_voter(view.me) {
                 let name = &self.node.config.name;
                 return RpcError::invalid_argument(format!(
-                    "this server is a spare: while the primary runs, use understudy switchover --to {name}; if the primary is \
+                    "this server is a spare: while the primary runs, use switchover --to {name}; if the primary is \
                      lost, stop this server, and run understudy recover --replace on its data directory"
                 ));
             }

@@ -184,6 +184,8 @@ impl Order {
             {
                 self.intent != Some(Intent::Copy)
             }
+            // Without a target, the restore would only lack the commits of that cluster, and accept writes beside it.
+            Kind::Replaced if self.takes_over() => true,
             // A restore can be repeated after its warning, but a promotion uses its standby up.
             Kind::Replaced | Kind::Claimed | Kind::Outdated | Kind::Unreadable | Kind::Guess => {
                 self.method == RestoreMethod::Promote && self.takes_over()

@@ -1,5 +1,6 @@
 //! Starts the parts of the server process in order, and stops them in reverse order.
 
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,6 +125,8 @@ pub struct Server {
     telemetry: Telemetry,
     /// Cancelled last, after the node has given up its role.
     stop_serving: CancellationToken,
+    /// Of the data directory, for which the next process waits.
+    _lock: Arc<File>,
 }
 
 impl Server {
@@ -175,6 +178,7 @@ impl Server {
         let node_config = node_config(&config, files, exposure);
         let for_dir = node_config.clone();
         let dir = run_blocking(move || NodeDir::open(&for_dir, machine)).await?;
+        let lock = dir.lock();
         let belongs_to_cluster = dir.belongs_to_cluster();
         let node_config = NodeConfig { initial_admin: config.load_initial_admin(belongs_to_cluster)?, ..node_config };
         let telemetry = Telemetry::start(config.name.as_str(), dir.node_id(), http.is_some())
@@ -223,7 +227,7 @@ impl Server {
             port.serve(collector, logins, console, stop_serving.clone());
         }
         tokio::spawn(stop_in_order(Arc::clone(node.handles()), health.clone(), clients, hooks, signal, stop));
-        Ok(Self { node, health, serving, usage, telemetry, stop_serving })
+        Ok(Self { node, health, serving, usage, telemetry, stop_serving, _lock: lock })
     }
 
     pub fn node(&self) -> &Arc<NodeHandles> {

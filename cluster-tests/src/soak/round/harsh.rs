@@ -84,6 +84,10 @@ impl Round<'_> {
         let deadline = Instant::now() + self.wait_max();
         loop {
             let before = self.writable_status().await?;
+            // A primary whose clock is behind leaves a scheduled switchover to the next one.
+            if !before.scheduled.is_empty() {
+                self.scenario.cluster.client(&before.primary, WAIT_MAX).schedule_switchover("", None).await.ok();
+            }
             self.keep_checking(ORDER_TIME + 2 * self.plan.surroundings.latency()).await?;
             self.settle().await?;
             let after = self.writable_status().await?;
@@ -91,7 +95,10 @@ impl Round<'_> {
             let flushed = before.members.iter().map(|member| member.flush_lsn).max().unwrap_or_default();
             let with_data = self.scenario.cluster.with_data();
             let is_behind = |member: &MemberStatus| with_data.contains(&member.name) && member.flush_lsn < flushed;
-            if after.generation == before.generation && !after.members.iter().any(is_behind) {
+            if after.generation == before.generation
+                && after.scheduled.is_empty()
+                && !after.members.iter().any(is_behind)
+            {
                 return Ok(after);
             }
             ensure!(Instant::now() < deadline, "the cluster keeps changing without a fault: {after:?}");

@@ -240,7 +240,8 @@ async fn every_node_archives_by_itself() -> Result<()> {
     client.set_settings(&[("archive_timeout", "1h")]).await?;
     let late = understudy(&cluster, &["put", "late", "value"])?["position"]["lsn"].as_u64();
     let dir = cluster.dir().join("replacement").display().to_string();
-    let done = understudy(&cluster, &["restore", "--from", &url, "--data-dir", &dir, "--archive-of", "n2", "--replace"])?;
+    let done =
+        understudy(&cluster, &["restore", "--from", &url, "--data-dir", &dir, "--archive-of", "n2", "--replace"])?;
     ensure!(done["complete"] == true && done["end"]["lsn"].as_u64() > late, "{done}, expected {late:?}");
     cluster.finish().await
 }

@@ -44,7 +44,7 @@ enum Evidence {
 /// refuses with these words, `w` warns with them, and `-` goes on without them.
 const CASES: [(Evidence, &str, &str); 13] = [
     (Evidence::Claim, CLAIMED, "wwxx"),
-    (Evidence::ReplacementThatRan, REPLACED, "wxxx"),
+    (Evidence::ReplacementThatRan, REPLACED, "xxxx"),
     (Evidence::DismissedClaim, "0000000000000abc", "----"),
     (Evidence::PromotionAfterDemotion, CLAIMED, "wwxx"),
     (Evidence::Drill, "may accept writes, too: 0000000000000abc", "wwww"),

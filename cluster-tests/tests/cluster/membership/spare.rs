@@ -18,6 +18,7 @@ use super::members::{at, refused_at};
 use super::non_voters::{put, recover, sole_voter, two_machines, wait_for_key};
 use crate::backup::archive::Archive;
 use crate::backup::encryption::restored_keys;
+use crate::backup::fences::shell;
 use crate::backup::recovery::understudy;
 use crate::replication::subscriptions::site::{Site, expect_refusal};
 
@@ -205,23 +206,23 @@ async fn a_primary_that_was_cut_off_is_fenced_by_a_copy_of_its_disk_that_has_run
     let status = cluster.client("a", WAIT_MAX).status().await?;
     let repository = Repository::open(&archive.url(), status.system_id.parse()?, Encryption::default())?;
 
-    // The notes are a link to a folder that appears later, with the claim in it.
+    shell(&cluster, "cp -a archive draft")?;
+
+    // A link to itself cannot be listed, even by root.
     let notes = archive.dir().join(&status.system_id).join("fate");
-    let later = cluster.dir().join("later");
-    std::fs::remove_dir(&notes).ok();
-    std::os::unix::fs::symlink(later.join(&status.system_id).join("fate"), notes)?;
+    std::os::unix::fs::symlink(&notes, &notes)?;
     let is_cut_off = |view: &View| view.answer("a")?.task_problems.iter().any(|it| it.task == "claims").then_some(());
     cluster.wait_for("a to miss its notes", WAIT_MAX, is_cut_off).await?;
 
     let claimant = SystemId::new(1);
     repository.of_other(claimant).put_history(&repository.history(None).await?).await?;
     let draft = cluster.dir().join("draft");
-    std::fs::create_dir_all(draft.join(&status.system_id))?;
     let survivor = member(&status, "a").context("a member")?.node_id.parse()?;
     Repository::open(&format!("file://{}", draft.display()), status.system_id.parse()?, Encryption::default())?
         .note_successor_of(claimant, SuccessorKind::Replaces, Some(survivor))
         .await?;
-    std::fs::rename(draft, later)?;
+    std::os::unix::fs::symlink(draft.join(&status.system_id).join("fate"), draft.join("link"))?;
+    std::fs::rename(draft.join("link"), notes)?;
 
     let is_fenced = |view: &View| (!view.answer("a")?.fenced.is_empty()).then_some(());
     cluster.wait_for("the fence", WAIT_MAX, is_fenced).await?;

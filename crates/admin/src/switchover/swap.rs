@@ -73,18 +73,15 @@ pub(super) async fn around(
     }
 }
 
-/// From here on writes need the spare, so it must be streaming.
+/// From here on writes need the spare, so it must be streaming. It may have been started only a moment ago.
 async fn begin(node: &NodeHandles, permit: &Permit, from: TimelineId, spare: NodeId) -> Result<Generation, RpcError> {
     let streams = |view: &Arc<NodeView>| {
         view.health.running(spare).is_some_and(|it| it.is_sound() && it.report.stream_state == StreamState::Streaming)
     };
-    let view = node.view.get();
-    let name = view.cluster.name_of(spare);
-    if !view.health.runs(spare) {
-        return Err(RpcError::refused(ASKED, &format!("{name} {}", view.absence_of(spare))));
-    }
-    if timeout(CATCH_UP_MAX, node.view.subscribe().wait_for(streams)).await.is_err() {
-        return Err(RpcError::refused(ASKED, &format!("{name} does not stream; see understudy status")));
+    if timeout(CATCH_UP_MAX / 2, node.view.subscribe().wait_for(streams)).await.is_err() {
+        let view = node.view.get();
+        let why = if view.health.runs(spare) { "does not stream".to_owned() } else { view.absence_of(spare) };
+        return Err(RpcError::refused(ASKED, &format!("{} {why}; see understudy status", view.cluster.name_of(spare))));
     }
 
     let until = Instant::now() + RETRY_TIMEOUT;

@@ -51,12 +51,11 @@ async fn a_copy_without_an_archive_stays_so_when_it_is_continued() {
     cluster.back_up().await;
     let (dir, progress) = (tempfile::tempdir().unwrap(), watch::Sender::default());
     let all = copy_of(cluster.url());
-    assert_eq!(dry_run(&all, Some(dir.path())).await.unwrap().cluster.settings.archive_url, cluster.url());
+    let replacing = Request { intent: Some(Intent::Replace), ..all.clone() };
+    assert_eq!(dry_run(&replacing, Some(dir.path())).await.unwrap().cluster.settings.archive_url, cluster.url());
     assert_eq!(dir.path().read_dir().unwrap().count(), 0, "a dry run writes nothing");
-    for (request, then) in
-        [(Request { intent: Some(Intent::Copy), ..all.clone() }, TargetAction::Pause), (all, TargetAction::Promote)]
-    {
-        let settings = restore(&request, then, dir.path(), &progress).await.unwrap().cluster.settings;
+    for then in [TargetAction::Pause, TargetAction::Promote] {
+        let settings = restore(&all, then, dir.path(), &progress).await.unwrap().cluster.settings;
         assert_eq!((settings.archive_url.as_str(), settings.backup_schedule.as_str()), ("", ""));
     }
 }

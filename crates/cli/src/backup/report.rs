@@ -52,7 +52,8 @@ pub fn next_steps(first: FirstNode<'_>, old_archive_command: &str) -> String {
     if !old_archive_command.is_empty() {
         let old = one_line(old_archive_command);
         text += &format!(
-            "\narchive_command is not set any more, because both clusters would use the same file names; it was:\n  {old}\n"
+            "\narchive_command is not set any more, because both clusters would use the same file names; a new one needs \
+             allow_shell_commands on the servers. It was:\n  {old}\n"
         );
     }
     text

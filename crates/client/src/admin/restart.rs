@@ -220,9 +220,11 @@ impl Client {
 
         let takes_plain_peers = ports.tls_mode() != v1::TlsMode::Require;
         let consent = if status.access_enabled {
-            (takes_plain_peers && status.members.len() > 1 && !ports.allow_open_peer_port).then_some("allow_open_peer_port")
+            (takes_plain_peers && status.members.len() > 1 && !ports.allow_open_peer_port)
+                .then_some("allow_open_peer_port")
         } else {
-            (ports.client_port_exposed || ports.peer_port_open || self.has_initial_admin(name).await?).then_some("allow_open")
+            (ports.client_port_exposed || ports.peer_port_open || self.has_initial_admin(name).await?)
+                .then_some("allow_open")
         };
 
         let Some(setting) = consent else { return Ok(()) };

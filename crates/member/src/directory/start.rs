@@ -18,8 +18,8 @@ use understudy_wal::placement;
 use super::identity::{DataDirError, Identity};
 use super::moves::{self, Note};
 
-/// A server that is being stopped keeps its lock a moment longer than its ports.
-const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
+/// A server that is being stopped keeps its lock longer than its ports: its last calls get five seconds.
+const LOCK_WAIT_MAX: Duration = Duration::from_secs(6);
 const LOCK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A locked data directory.
@@ -32,7 +32,7 @@ pub struct DataDir {
     /// Data that belongs to no cluster yet.
     recovery: Option<Recovery>,
     /// The lock is released when this file is closed.
-    _lock: File,
+    pub(crate) lock: Arc<File>,
 }
 
 /// Blocks on IO.
@@ -103,7 +103,7 @@ impl DataDir {
         } else if new_cluster.take().is_some() {
             new_cluster::forget(path)?;
         }
-        Ok(Self { path: path.to_owned(), identity, new_cluster, recovery, _lock: lock })
+        Ok(Self { path: path.to_owned(), identity, new_cluster, recovery, lock: Arc::new(lock) })
     }
 
     /// Locks the directory of a node that does not run. Fails if it has no identity.

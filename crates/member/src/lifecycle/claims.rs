@@ -59,7 +59,12 @@ pub(super) async fn read(node: &NodeHandles, repository: &Repository, read_at: &
 
 /// Whether `successor` is a new claim of `recover` for a member that runs here. A claim whose content cannot be read fences.
 /// So does one whose cluster has begun to run while this node `was_away` from the repository: that cluster has commits too.
-async fn is_of_running_member(node: &NodeHandles, repository: &Repository, successor: &Successor, was_away: bool) -> bool {
+async fn is_of_running_member(
+    node: &NodeHandles,
+    repository: &Repository,
+    successor: &Successor,
+    was_away: bool,
+) -> bool {
     let claimant = successor.system_id;
     if successor.successor_kind != SuccessorKind::Replaces
         || node.mesh.lifecycle.successors().kind_of(claimant).is_some()
@@ -70,7 +75,9 @@ async fn is_of_running_member(node: &NodeHandles, repository: &Repository, succe
     if survivor != node.me.node_id && !is_heard_again(node, survivor).await {
         return false;
     }
-    if was_away && repository.impatiently(repository.of_other(claimant).whole_history()).await.is_ok_and(|it| !it.is_empty()) {
+    if was_away
+        && repository.impatiently(repository.of_other(claimant).whole_history()).await.is_ok_and(|it| !it.is_empty())
+    {
         return false;
     }
 

@@ -1,5 +1,6 @@
 //! What a node does in its data directory before it opens anything there.
 
+use std::fs::File;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -64,6 +65,11 @@ impl NodeDir {
 
     pub fn belongs_to_cluster(&self) -> bool {
         self.data_dir.identity().system_id != SystemId::default()
+    }
+
+    /// Keeps the directory locked. Calls may hold the store open after the node has stopped.
+    pub fn lock(&self) -> Arc<File> {
+        Arc::clone(&self.data_dir.lock)
     }
 
     pub fn node_id(&self) -> NodeId {

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use understudy_backup::new_cluster;
 use understudy_backup::private;
 use understudy_backup::repository::Repository;
 use understudy_backup::repository::lineage::followed_by;
 use understudy_net::Dialer;
 use understudy_raft::{Control, ControlConfig};
 use understudy_rules::state::ClusterState;
-use understudy_backup::new_cluster;
 use understudy_rules::state::rewind::{Cause, Rewind};
 use understudy_types::data_dir::{CHECKPOINTS, RAFT, State};
 use understudy_types::{FileError, SystemId, WatchExt};

@@ -52,7 +52,7 @@ fn each_method_intent_and_kind_of_evidence_has_its_verdict() {
         (Unasked, 0, Some(Guess), "-xa -xa -xx -xx", GO, GO),
         (Unasked, 0, Some(Outdated), "-xa -xa -xx -xa", GO, GO),
         (Impossible, 0, Some(Unreadable), "-xf -xx -xx -xx", GO, "-xf -xx -xf -xx"),
-        (Unasked, 0, Some(Replaced), "-xa -xx -xx -xx", GO, "-xf -xx -xf -xx"),
+        (Unasked, 0, Some(Replaced), "-xx -xx -xx -xx", GO, "-xf -xx -xf -xx"),
         (Unasked, 0, Some(Claimed), "-xa -xa -xx -xx", GO, "-xf -xf -xf -xx"),
         (Unasked, 0, Some(Dismissed), "-xa -xx -xa -xa", GO, "-xf -xx -xf -xf"),
         (Ended, 0, Some(Dismissed), "-xF -xx -FF -xF", WHOLE, "-xf -xx -xf -xf"),

@@ -120,6 +120,7 @@ mod tests {
     #[test]
     fn a_comment_may_be_in_latin_1() {
         let file = tempfile::NamedTempFile::new().unwrap();
+        #[expect(deprecated, reason = "Debian's age reads only classic keys")]
         let key = x25519::Identity::generate().to_string();
         std::fs::write(&file, [b"# Schl\xFCssel\n", key.expose_secret().as_bytes()].concat()).unwrap();
         assert_eq!(KeyFile::read(file.path()).unwrap().identities.len(), 1);

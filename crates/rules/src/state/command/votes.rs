@@ -43,7 +43,9 @@ pub(super) fn begin_swap(state: &ClusterState, spare: NodeId) -> Result<ClusterS
     Ok(ClusterState { is_swapping: true, ..give_vote(state, spare)? })
 }
 
-/// The swap is over when that vote is gone. If the cluster has come to need both voters, for example through a new setting, both
+/// Takes the vote of the node that is not the primary. The swap is over when that vote is gone.
+///
+/// If the cluster has come to need both voters, for example through a new setting, both
 /// keep their votes.
 pub(super) fn end_swap(state: &ClusterState) -> Result<ClusterState, Rejection> {
     check_no_election(state)?;
