@@ -76,7 +76,7 @@ class Clusters:
             self._choose()
 
     def forget_writable_before(self, asked_at: float) -> None:
-        """All nodes were asked at `asked_at`, so a primary that has not repeated its word no longer outweighs a successor."""
+        """All nodes were asked at `asked_at`, so a primary that has said nothing since then outweighs no successor."""
         for cluster in self._known.values():
             if cluster.writable_at < asked_at:
                 cluster.writable_at = -math.inf
