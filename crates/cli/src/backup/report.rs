@@ -202,7 +202,7 @@ mod tests {
         assert!(!summary(&restored, TargetAction::Promote, Path::new("d")).contains("archive_command"));
         restored.cluster.old_archive_command = "cp %p /mnt/%f".to_owned();
         let text = summary(&restored, TargetAction::Promote, Path::new("d"));
-        assert!(text.ends_with("it was:\n  cp %p /mnt/%f\n"), "{text}");
+        assert!(text.ends_with("It was:\n  cp %p /mnt/%f\n"), "{text}");
     }
 
     #[test]

@@ -69,6 +69,8 @@ async fn every_node_refuses_reads_below_the_horizon() {
     assert_eq!(standby.get(b"a", old.lsn).unwrap().unwrap().value, "1", "the horizon is not applied here yet");
     standby.advance_safe(primary.visible().get().lsn);
     assert_eq!(wait_horizon(&standby, dropped_below).await, dropped_below);
+    // The applier raises the horizon before it publishes the position of its record.
+    wait_visible(&standby, dropped_below).await;
     assert_refused(&standby, old.lsn, dropped_below);
     assert_eq!(standby.scan(&Scan::new(KeyRange::default(), LIMIT), dropped_below).unwrap().entries.len(), 2);
     for (horizon, end) in horizons(&primary) {
