@@ -153,7 +153,7 @@ class Scenario:
         end = max(member["flush_lsn"] for member in self.release.status()["members"])
         until("the archive", lambda: self.release.status()["archive"]["reached_lsn"] >= end)
 
-        values = {"restore": {"url": REPOSITORY, "intent": "replace"}, "replicas": 2, "witness": {"enabled": True}}
+        values = {"restore": {"url": REPOSITORY, "intent": "copy"}, "replicas": 2, "witness": {"enabled": True}}
         copy = Release("copy", self.common_values | values | {"tls": create_public_secret("copy")})
         copy.install()
         check_writes(self.writer.prefix, writes, copy.keys())
