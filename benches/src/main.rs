@@ -5,7 +5,7 @@
 //! | module | what it contains |
 //! |---|---|
 //! | [`runner`] | starts and fills the clusters, and lets the systems take turns |
-//! | [`tasks`] | one task on all keys, such as a backup, with commits beside it |
+//! | [`tasks`], [`commands`] | one task on all keys, such as a backup, with commits beside it; one bulk command |
 //! | [`load`], [`events`], [`report`] | one turn of a load; one failover or recovery; the tables of results |
 //! | [`servers`], [`worker`] | the three nodes of a system; the calls of one client |
 //! | [`options`], [`connection`] | the command line; the same operations on every API |
@@ -16,6 +16,7 @@
 //! [`console`], [`ranges`] and `benches/wal.rs`, a microbenchmark of the WAL, are independent of the runner.
 
 mod cold_disk;
+mod commands;
 mod connection;
 mod console;
 mod dataset;

@@ -69,7 +69,7 @@ impl Report {
             Work::Load(load) if load.rate > 0 => format!("{}, {} a second, p99 ms", row.what, load.rate),
             Work::Load(load) if is_rate(row) => format!("{}, {} in flight, a second", row.what, load.clients),
             Work::Load(_) => format!("{}, one client, median ms", row.what),
-            Work::Event(_) | Work::Task(_) => format!("{}, ms", row.what),
+            Work::Event(_) | Work::Task(_) | Work::Command(_) => format!("{}, ms", row.what),
         };
 
         let mut cells = vec![row.name.to_owned(), what];
@@ -151,7 +151,7 @@ pub fn turn_text(row: &Row, turn: &[Sample]) -> String {
     let details: Vec<(&str, String)> = match row.work {
         Work::Load(_) => COSTS.into_iter().zip(costs(&[], &total)).collect(),
         Work::Task(_) => BESIDE.into_iter().zip(turn.iter().flat_map(|sample| beside(&[], sample))).collect(),
-        Work::Event(_) => Vec::new(),
+        Work::Event(_) | Work::Command(_) => Vec::new(),
     };
 
     let mut parts = vec![format!("{} {}", number(figure(row, &total)), if is_rate(row) { "a second" } else { "ms" })];
@@ -181,7 +181,7 @@ fn figure(row: &Row, turn: &Sample) -> f64 {
         Work::Load(_) if is_rate(row) => turn.rate(),
         Work::Load(load) if load.rate > 0 => turn.p99_ms,
         Work::Load(_) => turn.median_ms,
-        Work::Event(_) | Work::Task(_) => turn.elapsed.as_secs_f64() * 1e3,
+        Work::Event(_) | Work::Task(_) | Work::Command(_) => turn.elapsed.as_secs_f64() * 1e3,
     }
 }
 

@@ -6,6 +6,9 @@ use crate::systems::{Api, ServerKind, System};
 const CACHED: Dataset = Dataset { overwrites: 3, ..Dataset::new(20_000, 100) };
 /// YCSB's size of a record. The data is more than three times as large as the block cache.
 const UNCACHED: Dataset = Dataset { memory_mib: Some(512), ..Dataset::new(300_000, 1_000) };
+/// No key is popular, so most reads miss the block cache.
+const UNIFORM: Dataset = Dataset { keys: 1_000_000, ..UNCACHED };
+const FILE: Dataset = Dataset::new(100_000, 100);
 /// Failovers get their own clusters, because a full load raises the adaptive timeout for minutes.
 const TINY: Dataset = Dataset::new(100, 100);
 const BULK: Dataset = Dataset::new(100_000, 1_000);
@@ -41,6 +44,12 @@ pub static ROWS: &[Row] = &[
     load("ycsb-c", UNCACHED, Call::YcsbGet { update_percent: 0 }, 64, "YCSB C (reads)"),
     load("ycsb-b", UNCACHED, Call::YcsbGet { update_percent: 5 }, 64, "YCSB B (95 % reads, 5 % updates)"),
     load("ycsb-e", UNCACHED, Call::YcsbScan { insert_percent: 5 }, 64, "YCSB E (95 % scans, 5 % inserts)"),
+    load("uniform-reads", UNIFORM, Call::Get, 64, "reads beyond the block cache"),
+    load("uniform-scans", UNIFORM, Call::Scan, 64, "scans of 50 keys beyond the block cache"),
+    command("csv-load", Bulk::Load, "the command load, of a CSV"),
+    command("scan-to-file", Bulk::Scan, "the command scan, into a file"),
+    command("delete-prefix", Bulk::Delete, "the command delete --prefix"),
+    command("undo", Bulk::Undo, "the command undo of that deletion; for PostgreSQL, a new load"),
     huge("overwrites", Load::new(Call::Put, 64), "overwrites beyond the cache"),
     huge("cold-overwrites", Load::new(Call::Put, 64).cold(), "overwrites on a simulated cold disk"),
     huge("cold-batches", Load::new(Call::Batch, 4).cold(), "keys that batches overwrite on a simulated cold disk"),
@@ -79,6 +88,16 @@ pub enum Work {
     Load(Load),
     Event(Event),
     Task(Task),
+    Command(Bulk),
+}
+
+/// A command for all keys of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bulk {
+    Load,
+    Scan,
+    Delete,
+    Undo,
 }
 
 /// Clients that repeat a call. Each client has one call in flight.
@@ -181,6 +200,10 @@ const fn task(name: &'static str, task: Task, what: &'static str) -> Row {
     Row { name, what, dataset: LARGE, work: Work::Task(task) }
 }
 
+const fn command(name: &'static str, bulk: Bulk, what: &'static str) -> Row {
+    Row { name, what, dataset: FILE, work: Work::Command(bulk) }
+}
+
 impl Row {
     /// A cluster has only one load and one first backup.
     pub fn is_repeatable(&self) -> bool {
@@ -214,6 +237,7 @@ impl Row {
             Work::Task(Task::Load | Task::Nothing | Task::Backup) => has_rust_client || is_peer,
             Work::Task(Task::Verify | Task::Restore) => has_rust_client || system.kind == ServerKind::Etcd,
             Work::Task(Task::NextBackup | Task::Reseed) => has_rust_client,
+            Work::Command(_) => has_rust_client || system.api == Api::Postgres,
         }
     }
 }

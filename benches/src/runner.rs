@@ -19,7 +19,7 @@ use crate::rows::{Load, Row, Task, Work};
 use crate::sample::Turn;
 use crate::servers::{self, Servers};
 use crate::systems::{Api, ServerKind, System};
-use crate::{events, load, tasks};
+use crate::{commands, events, load, tasks};
 
 /// Stops the servers and prints the finished turns also after an error or a signal.
 pub async fn main(options: &Options) -> Result<()> {
@@ -133,7 +133,7 @@ impl Clusters<'_> {
                 entry.insert(Servers::start(kind, row.dataset, self.options).await?)
             }
         };
-        if matches!(row.work, Work::Task(Task::Load)) { Ok(()) } else { servers.fill().await }
+        if matches!(row.work, Work::Task(Task::Load) | Work::Command(_)) { Ok(()) } else { servers.fill().await }
     }
 
     async fn measure(&mut self, row: &Row, system: &System, label: &str) -> Result<Turn> {
@@ -160,6 +160,7 @@ impl Clusters<'_> {
             }
             Work::Load(work) => load::measure(servers, system.api, work, options, profile.as_deref()).await,
             Work::Event(event) => events::measure(servers, system, event, options).await,
+            Work::Command(bulk) => commands::measure(servers, system, bulk, options).await,
             Work::Task(task) => tasks::measure(servers, system, task, options).await,
         }
     }

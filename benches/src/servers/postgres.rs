@@ -104,7 +104,13 @@ impl Postgres {
     }
 
     pub fn sql(&self, statement: &str) -> Result<()> {
-        run(self.command("psql").args(["--no-psqlrc", "--command", statement]).arg(self.primary())).map(drop)
+        run(&mut self.sql_command(statement)).map(drop)
+    }
+
+    pub fn sql_command(&self, statement: &str) -> Command {
+        let mut command = self.command("psql");
+        command.args(["--no-psqlrc", "--command", statement]).arg(self.primary());
+        command
     }
 
     /// `target` is a new directory beside those of the servers.

@@ -33,6 +33,8 @@ const CLOCK_MS_MAX: i64 = 1_000;
 const FLUSH_MS_MAX: u128 = 100;
 /// A coordinator that works finishes a prepared transaction long before this time.
 const PREPARED_MINUTES_MAX: u64 = 10;
+/// In ten minutes. A rolling restart needs fewer, and the alert UnderstudyFrequentElections has the same limit.
+const ELECTIONS_MAX: u32 = 5;
 const DAY_SECONDS: i64 = 86_400;
 
 pub const WAIT_ADVICE: &str = "leave it running, and give it what it waits for: \
@@ -70,6 +72,7 @@ pub async fn examine(
         findings.push(failure(Kind::NoWrites, problem, advice));
     }
     findings.extend(cluster::of_nodes(status));
+    findings.extend(of_elections(status));
     findings.extend(of_verification(status));
     findings.extend(status.silent_successors.iter().map(|other| {
         let unfence = command_for(&status.system_id, format!("unfence {other}"));
@@ -133,6 +136,17 @@ fn of_etcd_limit(node: &str, refused: &RefusalCount) -> Finding {
         format!("the etcd port of {node} refused {calls} {minutes} min ago: {}", refused.last_message),
         "etcd does not have this limit, so check that its clients still work; see docs/reference/etcd.md",
     )
+}
+
+fn of_elections(status: &v1::StatusResponse) -> Option<Finding> {
+    (status.recent_elections > ELECTIONS_MAX).then(|| {
+        failure(
+            Kind::FrequentElections,
+            format!("there were {} elections in ten minutes, and each has paused the writes", status.recent_elections),
+            "understudy history shows the reasons; if the primaries were only slow, check their CPU, disk and network, \
+             or raise primary_timeout",
+        )
+    })
 }
 
 fn of_verification(status: &v1::StatusResponse) -> Option<Finding> {

@@ -310,6 +310,12 @@ fn obstacle(view: &NodeView, confirmed_here: bool) -> Option<(&'static str, Stri
     None
 }
 
+/// The first timeline of a cluster has replaced no primary.
+fn recent_elections(cluster: &ClusterState, now_ms: i64) -> usize {
+    const RECENT_MS: u64 = 600_000;
+    cluster.history.iter().skip(1).filter(|entry| now_ms.abs_diff(entry.time_ms) < RECENT_MS).count()
+}
+
 /// For people: which vote is moving.
 fn voters_change(cluster: &ClusterState) -> Option<String> {
     let voters = cluster.names_of(&cluster.present_and_future_voters().collect());
@@ -387,6 +393,7 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         tolerates_for_data: count(tolerance.for_data),
         site_losses: Vec::new(),
         silent_successors: Vec::new(),
+        recent_elections: count(recent_elections(cluster, unix_ms())),
         succeeds: sites::succeeded(cluster),
         replaces: sites::replaced(cluster),
         time: Some(convert::timestamp_from_millis(unix_ms())),

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost_types::Timestamp;
 use serde::{Serialize, Serializer};
+use understudy_types::text::is_plain_ascii;
 use understudy_types::{DurabilityLevel, Lsn, Position, RequestId, SessionToken, SyncMode, TimelineId};
 
 use crate::error::RpcError;
@@ -203,6 +204,12 @@ pub fn request_id(bytes: &[u8]) -> Result<Option<RequestId>, RpcError> {
 /// Makes bytes printable: text stays as it is, other bytes become `\n`, `\t`, `\\`, `\"` or `\xNN`. The result is cut
 /// after `chars_max` characters of the input, with an ellipsis. It is not meant to be parsed.
 pub fn escape(bytes: &[u8], chars_max: usize) -> String {
+    let shown = &bytes[..bytes.len().min(chars_max)];
+    let is_plain = shown.iter().fold(is_plain_ascii(shown), |is_plain, byte| is_plain & !matches!(byte, b'\\' | b'"'));
+    if is_plain && let Ok(text) = std::str::from_utf8(shown) {
+        return [text, if shown.len() < bytes.len() { "…" } else { "" }].concat();
+    }
+
     let mut out = String::new();
     let mut chars = 0;
     for chunk in bytes.utf8_chunks() {

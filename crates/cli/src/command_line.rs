@@ -3,6 +3,7 @@
 mod foreign;
 mod groups;
 mod handling;
+mod purpose;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -64,15 +65,22 @@ pub struct Cli {
 impl Cli {
     /// Parses a command line. The error for a command or flag of another system points to ours.
     pub fn from_words(words: Vec<OsString>) -> Result<Self, clap::Error> {
-        let mut command = groups::with_grouped_help(Self::command());
+        let mut command = groups::with_grouped_help(with_negative_numbers(Self::command()));
         let matches = command.try_get_matches_from_mut(&words).map_err(|error| foreign::with_pointer(error, &words))?;
         Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
     }
 
     pub fn printer(&self) -> Printer {
         let is_demo_in_json = matches!(&self.command, Command::Demo(args) if args.json);
-        if is_demo_in_json { Printer::JSON } else { self.global.output }
+        let printer = if is_demo_in_json { Printer::JSON } else { self.global.output };
+        printer.with_purpose(purpose::of(&self.command))
     }
+}
+
+/// A word such as `-5` is a key or a value in every command, and never a flag.
+fn with_negative_numbers(command: clap::Command) -> clap::Command {
+    let allow = |arg: clap::Arg| if arg.get_action().takes_values() { arg.allow_negative_numbers(true) } else { arg };
+    command.mut_args(allow).mut_subcommands(with_negative_numbers)
 }
 
 const EXIT_CODES: &str = "\

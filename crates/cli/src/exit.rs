@@ -3,7 +3,8 @@
 use std::io::Write;
 
 use understudy_client::{CallError, ClientError, Reason};
-use understudy_server::config::ConfigErrors;
+use understudy_net::tls::TlsError;
+use understudy_server::config::{ConfigError, ConfigErrors};
 use understudy_server::server::ServerError;
 
 /// The refusals about slots and subscriptions that are an answer rather than a failure.
@@ -68,6 +69,14 @@ impl Exit {
             || error.is::<UsageError>()
             || matches!(error.downcast_ref(), Some(ServerError::Filter(_)));
         if wrong_setting { Self::Usage } else { Self::Failed }
+    }
+
+    /// A supervisor does not restart a server after [`Exit::Usage`]. But a certificate may be issued or mounted later.
+    pub fn of_server(error: &anyhow::Error) -> Self {
+        match error.downcast_ref::<ConfigErrors>().map(|errors| &errors.0[..]) {
+            Some([ConfigError::Tls(TlsError::File { .. })]) => Self::Failed,
+            Some(_) | None => Self::of(error),
+        }
     }
 
     /// Ends the process.

@@ -68,7 +68,7 @@ pub fn main() -> ! {
         runtime.shutdown_timeout(std::time::Duration::from_secs(10));
         log::flush();
     }
-    outcome.unwrap_or_else(|error| Exit::of(&error)).now()
+    outcome.unwrap_or_else(|error| if is_server { Exit::of_server(&error) } else { Exit::of(&error) }).now()
 }
 
 async fn perform(cli: Cli, handling: &Handling) -> anyhow::Result<Exit> {
@@ -169,11 +169,11 @@ async fn run(cli: Cli, printer: Printer, timeout: &Timeout) -> anyhow::Result<Re
         Command::Changes(args) => undo::changes::run(&connect().await?, printer, args).await,
         Command::Undo(args) => undo::run(&connect().await?, printer, args).await,
         Command::Incr(args) => txn::increment(&connect().await?, args).await,
-        Command::Txn(args) => txn::run(connect, args, None).await,
+        Command::Txn(args) => txn::run(connect, printer, args, None).await,
         Command::Watch(args) => watch::run(&connect().await?, printer, args).await,
         Command::Lease(command) => lease::run(&connect().await?, printer, command).await,
         Command::Lock(args) => lock::run(&connect().await?, args).await.map(Report::from),
-        Command::Prepare(args) => txn::run(connect, args.txn, Some(args.global_id)).await,
+        Command::Prepare(args) => txn::run(connect, printer, args.txn, Some(args.global_id)).await,
         Command::Prepared(command) => prepared::run(&connect().await?, command).await,
         Command::Dump(mut args) => {
             let exit = match args.data_dir.take() {
@@ -199,8 +199,8 @@ async fn run(cli: Cli, printer: Printer, timeout: &Timeout) -> anyhow::Result<Re
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "understudy", &mut script);
-            output::print_bytes(&script)?;
-            Ok(Report::empty())
+            let printed = printer.as_text().print(Report::empty().bytes(&script));
+            printed.map(Report::from)
         }
         Command::Man { dir } => {
             let written = clap_mangen::generate_to(Cli::command(), &dir);

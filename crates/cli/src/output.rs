@@ -22,22 +22,18 @@ use serde::{Deserialize, Serialize};
 use understudy_api::convert::timestamp_from_millis;
 use understudy_api::v1;
 use understudy_server::settings::format_ms;
+use understudy_types::text::escape_lines;
 pub use understudy_types::text::{bytes_text, one_line};
 use understudy_types::{Lsn, Position, millis};
 
-pub use self::printer::{Batch, Printer};
+pub use self::printer::{Batch, Printer, Purpose};
 pub use self::report::Report;
 pub use self::table::Table;
 pub use self::value::{quoted_value, value_text};
-use crate::exit::Exit;
 
 /// Lines with a name, padded to `width`, and a value.
 pub fn fields<'a>(width: usize, fields: impl IntoIterator<Item = (&'a str, String)>) -> String {
     fields.into_iter().map(|(name, value)| format!("{name:<width$}{}\n", one_line(&value))).collect()
-}
-
-fn escape_lines(text: &str) -> String {
-    text.split('\n').map(one_line).collect::<Vec<_>>().join("\n")
 }
 
 /// Writes one line to standard error. A command goes on if that fails.
@@ -47,14 +43,10 @@ pub fn print_note(note: impl Display) {
     io::stderr().write_all(line.as_bytes()).ok();
 }
 
-/// Writes a file, such as a dump, to standard output, whatever `--output` says. Exits successfully when the reader has
-/// closed the pipe, as `head` does.
+/// Writes a file, such as a dump, to standard output, whatever `--output` says. A file that is cut off is an error.
 pub fn print_bytes(bytes: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    match out.write_all(bytes).and_then(|()| out.flush()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Done.now(),
-        result => result,
-    }
+    out.write_all(bytes).and_then(|()| out.flush())
 }
 
 fn json_line(value: impl Serialize) -> String {
@@ -155,7 +147,8 @@ mod tests {
     #[test]
     fn printed_json_keeps_its_meaning() {
         let value = serde_json::json!({ "label": "\n\x1b\x7f\u{9b}\u{202e}\\" });
-        let printed = escape_lines(&json_line(&value));
+        let line = json_line(&value);
+        let printed = escape_lines(&line);
         assert!(printed.is_ascii());
         assert_eq!(serde_json::from_str::<serde_json::Value>(&printed).expect("JSON"), value);
     }

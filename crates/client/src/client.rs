@@ -15,6 +15,7 @@ use understudy_types::{Position, SessionToken, limits};
 
 use crate::error::ClientError;
 use crate::kv::commit::{Commit, CommitOutcome};
+use crate::kv::contention::Contention;
 use crate::kv::keys::KeyInfo;
 use crate::kv::read::{ReadOptions, ReadPreference};
 use crate::kv::scan::{Part, Scan, ScanStream};
@@ -42,6 +43,7 @@ pub struct Client {
 struct Inner {
     locator: Arc<Locator>,
     spread: Arc<Spread>,
+    contention: Contention,
     task: JoinHandle<()>,
 }
 
@@ -125,7 +127,10 @@ impl Client {
         let options = Arc::new(Options { deadline: options.deadline.min(DEADLINE_MAX), ..options });
         let locator = Arc::new(Locator::new(Nodes::new(endpoints, &options, security)?, &options));
         let task = tokio::spawn(locate::run(Arc::clone(&locator)));
-        Ok(Self { inner: Arc::new(Inner { locator, spread: Arc::default(), task }), options })
+        Ok(Self {
+            inner: Arc::new(Inner { contention: Contention::default(), locator, spread: Arc::default(), task }),
+            options,
+        })
     }
 
     /// Starts a session: its reads see its own commits, and never less than its earlier reads, whichever node answers.
@@ -228,6 +233,10 @@ impl Client {
     pub(crate) fn with_deadline(&self, deadline: Duration) -> Self {
         let options = Options { deadline: deadline.min(DEADLINE_MAX), ..self.options().clone() };
         Self { inner: Arc::clone(&self.inner), options: Arc::new(options) }
+    }
+
+    pub(crate) fn contention(&self) -> &Contention {
+        &self.inner.contention
     }
 
     pub(crate) fn nodes(&self) -> &Nodes {

@@ -7,12 +7,13 @@
 //! | `bulk` | commits of a batch job, which are repeated while the cluster makes progress |
 //! | `session` | reads that never return an older state |
 //! | `txn` | transactions that the server evaluates |
-//! | `transact` | transactions that run the application's code, and retry after a conflict |
+//! | `transact`, `contention` | transactions that run the application's code, and their pauses after a conflict |
 //! | `two_phase` | prepared transactions |
 
 mod batch;
 pub(crate) mod bulk;
 pub(crate) mod commit;
+pub(crate) mod contention;
 pub(crate) mod keys;
 pub(crate) mod read;
 pub(crate) mod scan;

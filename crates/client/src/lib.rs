@@ -46,6 +46,7 @@ mod options;
 mod security;
 mod streams;
 mod transport;
+pub mod tuples;
 
 pub use admin::any_node::FailoverAttempt;
 pub use admin::backup::BackupStream;
@@ -68,8 +69,8 @@ pub use kv::session::Session;
 pub use kv::transact::{TransactOptions, Transacted, Transaction};
 pub use kv::two_phase::{Finish, Prepared};
 pub use kv::txn::{
-    Compare, Counted, DeleteRangeStep, DeleteStep, Deleted, IncrementStep, PutStep, RangeStep, Relation, Step,
-    StepResult, Txn, TxnOutcome,
+    Compare, Counted, DeleteRangeStep, DeleteStep, Deleted, IncrementStep, ManyValues, PutStep, RangeStep, Relation,
+    Step, StepResult, Txn, TxnOutcome,
 };
 pub use options::{EndpointError, Options, parse_endpoint};
 pub use security::Security;

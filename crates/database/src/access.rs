@@ -113,14 +113,19 @@ impl Guard {
     }
 
     /// For the calls that the consumer of a slot repeats all the time, which must not flood the audit log.
-    pub fn authorize_repeated(&self, caller: &Caller, operation: &str) -> Result<Option<Quota>, RpcError> {
+    pub fn authorize_repeated(
+        &self,
+        caller: &Caller,
+        operation: &str,
+        need: Need<'_>,
+    ) -> Result<Option<Quota>, RpcError> {
         let view = self.view.get();
         if matches!(caller, Caller::Client(_)) && !view.knows_users() {
             return Err(view.refusal(operation));
         }
-        let user = check(view.access(), caller, Need::Replication);
+        let user = check(view.access(), caller, need);
         let user = user.map_err(|denied| view.refuse(caller, operation, &denied))?;
-        if user.is_some() {
+        if user.is_some() && need == Need::Replication {
             audit::repeated_admission(caller, operation);
         }
         Ok(self.quotas.of(user))
@@ -128,7 +133,7 @@ impl Guard {
 
     /// Like [`Self::authorize_repeated`], but counts against the caller's limits.
     pub fn admit_repeated(&self, caller: &Caller, operation: &str) -> Result<Option<Quota>, RpcError> {
-        let quota = self.authorize_repeated(caller, operation)?;
+        let quota = self.authorize_repeated(caller, operation, Need::Replication)?;
         admit(quota.as_ref(), caller, operation, 1, || 0).map(|()| quota)
     }
 

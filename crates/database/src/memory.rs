@@ -6,14 +6,16 @@
 //!
 //! Each call has a [`MemoryReservation`], in which its reads reserve memory. The front encodes the answer and attaches the reservation to
 //! those bytes. The `pool` decides whose turn it is, and disconnects clients that keep others waiting.
+//!
+//! A scan holds one page at a time: see [`HeldPages`].
 
 mod pool;
 
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use pool::Tier;
 pub use pool::{Account, AnswerPool, Connection, Grant};
+use pool::{Kind, Tier};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::RpcError;
@@ -22,14 +24,14 @@ use crate::activity::{Stage, stage};
 
 /// A smaller answer needs no reservation. Each request needs about as much in any case.
 pub const COUNTED_BYTES_MIN: usize = 8 << 10;
-/// The size of a page when memory is short. One entry may go beyond it.
-pub const PAGE_BYTES_MIN: usize = 16 << 10;
-/// A page takes this part of the memory that is left for pages. A scan holds up to three, so the next scan still finds room.
-const PAGE_SHARE: usize = 8;
+/// An answer up to this size never waits for a larger one.
+pub const SMALL_BYTES_MAX: usize = 64 << 10;
 
 /// The pages of one scan that are still in the memory of this node, as in the buffers of HTTP/2.
+///
+/// HTTP/2 asks for pages long before the client wants them. A scan therefore hands over a page only when the last one is sent.
 #[derive(Default)]
-pub(crate) struct HeldPages(watch::Sender<()>);
+pub struct HeldPages(watch::Sender<()>);
 
 impl HeldPages {
     /// Counts the page whose memory is in `reservation`.
@@ -53,6 +55,7 @@ pub struct MemoryReservation(Option<Arc<Limited>>);
 
 struct Limited {
     account: Account,
+    kind: Kind,
     deadline: Option<Instant>,
     reserved: Mutex<Option<Grant>>,
 }
@@ -66,13 +69,26 @@ impl Limited {
 impl MemoryReservation {
     /// A stream has no `deadline`: it is slowed for as long as necessary.
     pub fn new(account: Account, deadline: Option<Instant>) -> Self {
-        Self(Some(Arc::new(Limited { account, deadline, reserved: Mutex::default() })))
+        Self::of(account, Kind::Answer, deadline)
     }
 
-    /// An empty reservation of the same call, for the next page of a scan. Pages wait like those of a stream, also if they are parts
-    /// of one message.
-    pub(crate) fn another(&self) -> Self {
-        self.0.as_ref().map_or_else(Self::default, |reservation| Self::new(reservation.account.clone(), None))
+    fn of(account: Account, kind: Kind, deadline: Option<Instant>) -> Self {
+        Self(Some(Arc::new(Limited { account, kind, deadline, reserved: Mutex::default() })))
+    }
+
+    /// An empty reservation of the same call, for the pages of a scan. They wait like those of a stream, also if they are parts of
+    /// one message.
+    pub fn for_pages(&self) -> Self {
+        self.another(Kind::Page)
+    }
+
+    /// Like [`Self::for_pages`], for a scan whose whole answer is one page.
+    pub(crate) fn for_only_page(&self) -> Self {
+        self.another(Kind::Answer)
+    }
+
+    fn another(&self, kind: Kind) -> Self {
+        self.0.as_ref().map_or_else(Self::default, |reservation| Self::of(reservation.account.clone(), kind, None))
     }
 
     /// Runs `read`, and reserves memory for its result. If there is none, waits for it and runs `read` once more.
@@ -96,44 +112,39 @@ impl MemoryReservation {
 
     /// Enlarges the reservation to `bytes`, if that needs no wait.
     pub fn try_fit(&self, bytes: usize) -> bool {
-        bytes < COUNTED_BYTES_MIN || self.enlarge(bytes, |account, missing| account.try_reserve(Tier::Unread, missing))
+        self.enlarge(Tier::Unread, bytes)
     }
 
-    /// Like [`Self::try_fit`], within the half of the memory that pages may use.
-    pub fn try_fit_page(&self, bytes: usize) -> bool {
-        bytes < COUNTED_BYTES_MIN || self.enlarge(bytes, Account::try_reserve_page)
+    /// Like [`Self::try_fit`], for what can also be read later or in parts. It gets only the first half of the memory.
+    pub fn try_fit_spare(&self, bytes: usize) -> bool {
+        self.enlarge(Tier::Spare, bytes)
     }
 
-    fn enlarge(&self, bytes: usize, reserve: impl FnOnce(&Account, usize) -> Option<Grant>) -> bool {
+    fn enlarge(&self, tier: Tier, bytes: usize) -> bool {
         let Some(reservation) = &self.0 else { return true };
-        let missing = bytes.saturating_sub(reservation.reserved().as_ref().map_or(0, Grant::bytes));
-        if missing == 0 {
+        // A page of any size needs a grant, which tells when it is sent.
+        let is_uncounted = reservation.kind == Kind::Answer && bytes < COUNTED_BYTES_MIN;
+        if is_uncounted || reservation.reserved().as_ref().is_some_and(|grant| grant.bytes() >= bytes) {
             return true;
         }
 
-        let Some(grant) = reserve(&reservation.account, missing) else { return false };
-        self.add(grant);
+        let Some(grant) = reservation.account.try_reserve(reservation.kind, tier, bytes) else { return false };
+        self.set(grant);
         true
     }
 
-    /// How large a page may be now; `None` if pages have used up their half of the memory.
-    pub(crate) fn page_bytes(&self) -> Option<usize> {
-        let Some(reservation) = &self.0 else { return Some(usize::MAX) };
-        let room = reservation.account.room_for_pages();
-        (room > 0).then(|| (room / PAGE_SHARE).max(PAGE_BYTES_MIN))
+    /// The keys and values of a page. It depends only on the setting `memory`.
+    pub(crate) fn page_bytes(&self) -> usize {
+        self.0.as_ref().map_or(usize::MAX, |reservation| reservation.account.page_bytes())
+    }
+
+    pub(crate) fn has_spare_page(&self) -> bool {
+        self.0.as_ref().is_none_or(|reservation| reservation.account.has_spare_page())
     }
 
     /// Whether the call has a single answer, and not a stream.
-    pub(crate) fn is_for_one_message(&self) -> bool {
+    pub fn is_for_one_message(&self) -> bool {
         self.0.as_ref().is_some_and(|reservation| reservation.deadline.is_some())
-    }
-
-    /// Returns when any call of the node waits for the memory of its answer.
-    pub(crate) async fn until_call_waits(&self) {
-        match &self.0 {
-            Some(reservation) => reservation.account.until_call_waits().await,
-            None => std::future::pending().await,
-        }
     }
 
     /// Gives up the reservation, and waits for one of `bytes`. The caller must have dropped what it has read.
@@ -142,12 +153,13 @@ impl MemoryReservation {
         drop(self.take());
 
         let _stage = stage(Stage::Admission);
-        let granted = reservation.account.reserve(Tier::Unread, bytes);
-        let grant = match reservation.deadline {
-            Some(deadline) => timeout_at(deadline, granted).await.map_err(|_| reservation.account.refusal())?,
+        let Limited { account, kind, deadline, .. } = &**reservation;
+        let granted = account.reserve(*kind, Tier::Unread, bytes);
+        let grant = match deadline {
+            Some(deadline) => timeout_at(*deadline, granted).await.map_err(|_| account.refusal(*kind, bytes))?,
             None => granted.await,
         };
-        self.add(grant);
+        self.set(grant);
         Ok(())
     }
 
@@ -156,11 +168,10 @@ impl MemoryReservation {
         self.0.as_ref()?.reserved().take()
     }
 
-    pub(crate) fn add(&self, grant: Grant) {
-        let Some(reservation) = &self.0 else { return };
-        match &mut *reservation.reserved() {
-            Some(reserved) => reserved.merge(grant),
-            empty @ None => *empty = Some(grant),
+    /// Returns what was reserved before to the pool.
+    pub fn set(&self, grant: Grant) {
+        if let Some(reservation) = &self.0 {
+            *reservation.reserved() = Some(grant);
         }
     }
 }

@@ -13,6 +13,7 @@
 
 mod get;
 mod point;
+mod queue;
 pub mod ranges;
 pub mod scan;
 pub(crate) mod threads;

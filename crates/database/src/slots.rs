@@ -6,12 +6,14 @@
 //! | `stream` | sends the commits of a slot to its consumer |
 //! | `reaper` | marks slots as lost, and drops idle temporary ones |
 //! | `report` | the state of each slot |
+//! | `rights` | who may use which slot |
 //!
 //! Only the primary knows the consumers, so a call has this node confirmed before it looks at them.
 
 mod consumers;
 mod reaper;
 mod report;
+mod rights;
 mod stream;
 
 use std::sync::Arc;
@@ -21,11 +23,11 @@ use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Action, Engine, KeyChange, LossReason, Receipt, Slot, SlotAction};
 use understudy_member::audit;
-use understudy_rules::access::{Caller, Need};
+use understudy_rules::access::Caller;
 use understudy_rules::reads::reading::{Verdict, judge};
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::limits::{self, KEY_BYTES_MAX, REPLICATED_RANGES_BYTES_MAX, REPLICATED_RANGES_MAX};
-use understudy_types::{Position, ReplicationName, RequestId, SystemId, TimelineId, WatchExt};
+use understudy_types::{Feature, Position, ReplicationName, RequestId, SystemId, TimelineId, WatchExt};
 
 use crate::Database;
 use crate::access::RequestTarget;
@@ -36,6 +38,7 @@ use crate::write::errors::slot_lost;
 use consumers::SlotLock;
 pub use consumers::{ConsumerId, Consumers, Usage};
 pub use report::{SlotReport, slot_reports};
+use rights::Rights;
 pub use stream::{SlotMessage, SlotStream};
 
 /// The slot that a call is about.
@@ -128,7 +131,9 @@ impl Database {
         deadline: Instant,
     ) -> Result<Position, RpcError> {
         const OPERATION: &str = "creating a slot";
-        self.guard.admit(caller, OPERATION, Need::Replication, RequestTarget::Primary, 0)?;
+        let may_be_owned = keys.is_some() && subscriber.is_none() && replace_for.is_none();
+        let rights = if may_be_owned { Rights::of(&self.view(), caller) } else { Rights::Replication };
+        self.guard.admit(caller, OPERATION, rights.need(), RequestTarget::Primary, 0)?;
         let cluster = Arc::clone(&self.view().cluster);
         let keys = keys.as_deref().map(key_set).transpose()?;
         if subscriber.is_some() && keys.is_none() {
@@ -138,7 +143,12 @@ impl Database {
             return Err(RpcError::invalid_argument("a cluster cannot subscribe to itself; check the addresses"));
         }
 
-        let slot = Slot { keys, is_temporary, subscriber, ..Slot::default() };
+        let slot = Slot { keys, is_temporary, subscriber, owner: rights.owner().cloned(), ..Slot::default() };
+        if slot.owner.is_some() {
+            rights.check_keys(&self.guard, caller, OPERATION, &slot)?;
+            let too_early = |error| RpcError::refused(OPERATION, &format!("{error}"));
+            cluster.version.check(Feature::OwnedSlots).map_err(too_early)?;
+        }
         let creating = async {
             let Some(consumer) = &replace_for else {
                 let slots_max = usize::try_from(cluster.settings.max_replication_slots).unwrap_or(usize::MAX);
@@ -165,13 +175,16 @@ impl Database {
         deadline: Instant,
     ) -> Result<(), RpcError> {
         const OPERATION: &str = "dropping a slot";
-        self.guard.admit(caller, OPERATION, Need::Replication, RequestTarget::Primary, 0)?;
+        let rights = Rights::of(&self.view(), caller);
+        self.guard.admit(caller, OPERATION, rights.need(), RequestTarget::Primary, 0)?;
         let name = &address.name;
         let dropping = async {
             let primary = self.confirmed_primary(OPERATION, address.cluster, None, deadline).await?;
             let turn = self.slots.consumers.turn(OPERATION, name, primary.timeline, deadline).await?;
+            rights.check_owner(&self.guard, caller, OPERATION, &primary.engine, name)?;
             turn.check_free_for(consumer)?;
-            self.end_in_turn(OPERATION, &turn, SlotAction::Drop, request_id, deadline).await.map(drop)
+            let action = rights.owner().cloned().map_or(SlotAction::Drop, SlotAction::DropOwn);
+            self.end_in_turn(OPERATION, &turn, action, request_id, deadline).await.map(drop)
         };
         let dropped = dropping.await;
         audit::outcome(caller, OPERATION, name, &dropped);
@@ -188,12 +201,14 @@ impl Database {
         deadline: Instant,
     ) -> Result<AdvancedSlot, RpcError> {
         const OPERATION: &str = "advancing a slot";
-        self.guard.authorize_repeated(caller, OPERATION)?;
+        let rights = Rights::of(&self.view(), caller);
+        self.guard.authorize_repeated(caller, OPERATION, rights.need())?;
         let name = &address.name;
         let advancing = async {
             let Primary { engine, timeline, newest } =
                 self.confirmed_primary(OPERATION, address.cluster, position, deadline).await?;
             let turn = self.slots.consumers.turn(OPERATION, name, timeline, deadline).await?;
+            rights.check_owner(&self.guard, caller, OPERATION, &engine, name)?;
             turn.check_free_for(consumer)?;
             usable_slot(&engine, name)?;
             let action = SlotAction::Advance { position: position.unwrap_or(newest), is_lazy: consumer.is_some() };
@@ -209,6 +224,21 @@ impl Database {
             audit::outcome(caller, OPERATION, format!("{name} to {target}"), &advanced);
         }
         advanced
+    }
+
+    /// Ends the stream of `consumer`, if it has the slot.
+    pub async fn release_slot(
+        &self,
+        caller: &Caller,
+        name: &ReplicationName,
+        consumer: &ConsumerId,
+        deadline: Instant,
+    ) -> Result<(), RpcError> {
+        const OPERATION: &str = "releasing a slot";
+        self.guard.authorize_repeated(caller, OPERATION, Rights::of(&self.view(), caller).need())?;
+        let primary = self.confirmed_primary(OPERATION, None, None, deadline).await?;
+        self.slots.consumers.turn(OPERATION, name, primary.timeline, deadline).await?.release(consumer);
+        Ok(())
     }
 
     /// The first keys of a logical slot from `start` on.

@@ -21,6 +21,7 @@ mod page;
 mod quiet;
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -51,6 +52,8 @@ const OPERATION: &str = "the watch";
 const RANGE_BYTES: usize = 256;
 /// A batch with more previous entries is read on a thread that may block, even if they are in the caches.
 const CACHED_READS_MAX: usize = 16;
+/// Progress is never rarer than this much WAL, so that every node still has the WAL after the position that the client knows.
+const PROGRESS_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Clone, Default)]
 pub struct WatchRequest {
@@ -153,6 +156,7 @@ impl Database {
             subscription: self.watches.dispatcher(&point.engine)?.subscribe(ranges, position),
             position,
             has_begun: false,
+            progress_interval: Duration::ZERO,
             with_previous,
             reader: Reader { guard: self.guard.clone(), caller: caller.clone() },
             access_revision,
@@ -178,6 +182,7 @@ pub struct Watch {
     /// All changes up to here have been returned.
     position: Position,
     has_begun: bool,
+    progress_interval: Duration,
     with_previous: bool,
     reader: Reader,
     /// The revision of the users and roles that last allowed this watch.
@@ -194,6 +199,11 @@ impl Watch {
         Self { reservation, ..self }
     }
 
+    /// Makes progress rarer than once a second.
+    pub fn with_progress_after(self, progress_interval: Duration) -> Self {
+        Self { progress_interval, ..self }
+    }
+
     /// Waits for the next events: at least one. The first event is progress with the position at which the watch
     /// begins, and further progress comes about once a second. After an error the watch is over.
     ///
@@ -202,9 +212,15 @@ impl Watch {
         if !std::mem::replace(&mut self.has_begun, true) {
             return Ok(vec![Event::Progress(self.position)]);
         }
+        let reported = self.position;
+        let due = Instant::now() + self.progress_interval;
         loop {
             let events = self.take(None).await?;
-            if !events.is_empty() {
+            let is_early = matches!(events[..], [Event::Progress(_)])
+                && Instant::now() < due
+                && self.position.timeline == reported.timeline
+                && self.position.lsn.saturating_since(reported.lsn) < PROGRESS_BYTES_MAX;
+            if !events.is_empty() && !is_early {
                 return Ok(events);
             }
             tokio::task::yield_now().await;

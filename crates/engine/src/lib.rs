@@ -57,7 +57,7 @@ pub use error::{
 pub use logical::catalog::Catalog;
 pub use logical::merge::{Conflict, ConflictWrite, KeyChange, Merge};
 pub use logical::resync::{LostWrites, OwnWrites, Receipt, Resync};
-pub use logical::slots::{LossReason, SLOT_STEP_BYTES, Slot, SlotAction};
+pub use logical::slots::{LossReason, SLOT_STEP_BYTES, Slot, SlotAction, SlotOwner};
 pub use logical::subscriptions::{
     Connection, Cursor, FirstCopy, Subscription, SubscriptionAction, SubscriptionProgress, SubscriptionState,
 };
@@ -66,6 +66,7 @@ pub use logical::{Part, SlotChanges, SlotCommit};
 pub use observe::{FinishedCommit, Mark, Observer, TraceContext, TxnStats};
 pub use read::changes::{Changes, ChangesError, CommitChanges};
 pub use read::digests::DigestPage;
+pub use read::items::Items;
 pub use read::leases::{Lease, LeaseKeys};
 pub use read::prepared::PreparedTxn;
 pub use read::writer::{Writer, lock_keys};

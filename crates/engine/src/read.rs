@@ -9,6 +9,7 @@
 
 pub(crate) mod changes;
 pub(crate) mod digests;
+pub(crate) mod items;
 pub(crate) mod leases;
 pub(crate) mod prepared;
 mod remembering;
@@ -19,10 +20,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use understudy_store::{CountedPage, KeyRange, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values};
+use understudy_store::{
+    CountedPage, KeyRange, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue,
+};
 use understudy_types::limits::TXN_PAGES_MAX;
 use understudy_types::{Lsn, Position};
 
+use self::items::Items;
 use self::remembering::Remembering;
 use crate::engine::Engine;
 use crate::error::ReadError;
@@ -35,7 +39,7 @@ use crate::write::request::Author;
 /// One page of a scan. It is a [`ScanPage`] whose entries also have their remaining TTL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ItemPage {
-    pub entries: Vec<Item>,
+    pub entries: Items,
     /// The first key of the next page; `None` at the end of the range.
     pub next: Option<Bytes>,
 }
@@ -58,6 +62,11 @@ impl Engine {
     /// Reads a user's key; `None` if the key did not exist at `at`.
     pub fn get(&self, key: &[u8], at: Lsn) -> Result<Option<Item>, ReadError> {
         self.read(at, |overlay| get_item(overlay, key))
+    }
+
+    /// Like [`Engine::get`], with the stamp of the key and without its remaining time.
+    pub fn get_stored(&self, key: &[u8], at: Lsn) -> Result<Option<VersionedValue>, ReadError> {
+        self.read_snapshot(at, |snapshot| Ok(snapshot.get(Space::User, key, Values::Read)?))
     }
 
     /// Returns the result of [`Engine::get`], if that read succeeds without the disk; otherwise `None`.
@@ -208,11 +217,6 @@ fn get_item(overlay: &mut TxnOverlay<'_>, key: &[u8]) -> Result<Option<Item>, Ov
 
 /// Adds the remaining time to each entry of a page that was read from `snapshot`.
 fn item_page(snapshot: &mut dyn Snapshot, page: ScanPage) -> Result<ItemPage, OverlayError> {
-    with_overlay(snapshot, |overlay| {
-        let mut entries = Vec::with_capacity(page.entries.len());
-        for entry in page.entries {
-            entries.push(item(overlay, entry)?);
-        }
-        Ok(ItemPage { entries, next: page.next })
-    })
+    let entries = with_overlay(snapshot, |overlay| Items::of(overlay, page.entries))?;
+    Ok(ItemPage { entries, next: page.next })
 }

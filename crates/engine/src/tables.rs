@@ -272,14 +272,14 @@ pub(crate) fn take_key_set(stored: Bytes) -> Option<KeySet> {
 }
 
 /// A user is the text `NAME`, or `NAME#ID` if it has an id. No name contains `#`.
-fn put_user(out: &mut Vec<u8>, name: &str, id: u64) {
+pub(crate) fn put_user(out: &mut Vec<u8>, name: &str, id: u64) {
     match id {
         0 => put_text(out, name.as_bytes()),
         _ => put_text(out, format!("{name}#{id}").as_bytes()),
     }
 }
 
-fn take_user(stored: &mut Bytes) -> Option<(String, u64)> {
+pub(crate) fn take_user(stored: &mut Bytes) -> Option<(String, u64)> {
     let text = take_string(stored)?;
     match text.split_once('#') {
         Some((name, id)) => Some((name.to_owned(), id.parse().ok()?)),

@@ -99,7 +99,7 @@ impl Snapshots {
     async fn add<T: Send + 'static>(
         &self,
         mut writer: SnapshotWriter,
-        page: Vec<T>,
+        page: impl IntoIterator<Item = T> + Send + 'static,
         add: impl Fn(&mut SnapshotWriter, T) -> io::Result<()> + Send + 'static,
     ) -> Result<SnapshotWriter, Status> {
         if writer.uses_disk() && !self.space.get().allows_backups() {

@@ -354,6 +354,7 @@ impl Agent {
             self.outage.record(&self.node, primary.timeline);
         }
         self.publish_view(engine, Arc::clone(&report), now);
+        self.outage.observe(self.node.view.with(|view| view.has_confirmed_primary()), now);
 
         let fetch_order = self.leader.as_ref().and_then(|leader| leader.order);
         if self.publisher.publish(&self.node.outgoing, report, fetch_order) {

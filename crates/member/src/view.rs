@@ -285,6 +285,11 @@ impl NodeView {
         self.nodes.get(&id)?.report.has_opened(self.cluster.timeline()).then_some(id)
     }
 
+    /// Whether the primary runs, has opened its timeline, and reports that a majority confirms it.
+    pub fn has_confirmed_primary(&self) -> bool {
+        self.open_primary().is_some_and(|id| self.health.runs(id) && self.nodes[&id].report.confirmed)
+    }
+
     /// The report of a running standby that streams from another standby; `None` for all other nodes.
     pub fn relayed_report(&self, node: NodeId) -> Option<&NodeReport> {
         Some(&*self.health.running(node)?.report).filter(|report| report.is_relayed)

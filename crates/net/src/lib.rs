@@ -14,6 +14,8 @@
 //! | [`peer_identity`] | ties the node id in a request to the certificate of its connection |
 //! | [`stream_limit`] | limits the number of WAL streams and seeds that a node serves at a time |
 
+#[cfg(target_os = "linux")]
+mod acknowledged;
 pub mod cert;
 pub mod dial;
 pub mod listen;

@@ -11,7 +11,7 @@ use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tower::Service;
 use understudy_types::text::causes;
 
@@ -22,6 +22,11 @@ const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The same for accepted connections. HTTP/1.1 has no pings, so only these probes find that a waiting client has vanished.
 const ACCEPTED_PROBE_INTERVAL: Duration = Duration::from_secs(15);
 
+/// Linux wakes a writer only when a third of its buffer is free, which has megabytes. A peer that reads slowly would seem dead. This
+/// limits only the bytes that are not on their way yet.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
+
 /// A connection that transfers bytes in both directions.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
@@ -30,7 +35,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SocketOptions {
     pub connect_timeout: Duration,
-    /// The connection is closed if sent data is not acknowledged within this time (`TCP_USER_TIMEOUT`). `None` means
+    /// The connection is closed if sent data is not acknowledged within this time. `None` means
     /// the default of the operating system, which is many minutes.
     pub unacknowledged_max: Option<Duration>,
 }
@@ -64,12 +69,11 @@ impl Transport for Tcp {
         connector.set_nodelay(true);
         connector.set_keepalive(Some(IDLE_PROBE_INTERVAL));
         connector.set_keepalive_interval(Some(IDLE_PROBE_INTERVAL));
-        #[cfg(target_os = "linux")]
-        connector.set_tcp_user_timeout(options.unacknowledged_max);
+        connector.set_keepalive_retries(options.unacknowledged_max.map(unanswered_probes_max));
         let connecting = connector.call(address);
         async move {
             match connecting.await {
-                Ok(stream) => Ok(Box::new(stream.into_inner()) as Box<dyn ByteStream>),
+                Ok(stream) => monitored(stream.into_inner(), options.unacknowledged_max),
                 Err(error) => Err(io_error(error)),
             }
         }
@@ -79,6 +83,25 @@ impl Transport for Tcp {
     fn bind(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
         async move { Ok(Box::new(TcpListener::bind(address).await?) as Box<dyn Listener>) }.boxed()
     }
+}
+
+/// An idle connection ends after about the same time as one that sends.
+fn unanswered_probes_max(unacknowledged_max: Duration) -> u32 {
+    u32::try_from(unacknowledged_max.as_secs() / IDLE_PROBE_INTERVAL.as_secs()).unwrap_or(u32::MAX).max(1)
+}
+
+#[cfg(target_os = "linux")]
+fn monitored(stream: TcpStream, unacknowledged_max: Option<Duration>) -> io::Result<Box<dyn ByteStream>> {
+    SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+    Ok(match unacknowledged_max {
+        Some(limit) => Box::new(crate::acknowledged::AcknowledgedStream::new(stream, limit)),
+        None => Box::new(stream),
+    })
+}
+
+#[cfg(not(target_os = "linux"))]
+fn monitored(stream: TcpStream, _unacknowledged_max: Option<Duration>) -> io::Result<Box<dyn ByteStream>> {
+    Ok(Box::new(stream))
 }
 
 /// Keeps the kind of the original error. A failover starts faster if connections to the primary are refused.
@@ -95,7 +118,7 @@ impl Listener for TcpListener {
             stream.set_nodelay(true)?;
             let probes = TcpKeepalive::new().with_time(ACCEPTED_PROBE_INTERVAL).with_interval(ACCEPTED_PROBE_INTERVAL);
             SockRef::from(&stream).set_tcp_keepalive(&probes)?;
-            Ok((Box::new(stream) as Box<dyn ByteStream>, address))
+            Ok((monitored(stream, None)?, address))
         }
         .boxed()
     }

@@ -155,6 +155,15 @@ impl Access {
         self.withheld(user, BuiltIn::reads_all_keys, |role| &role.read)
     }
 
+    /// The prefixes among the grants of `user`, in ascending order; none if it may read all keys.
+    pub fn readable_prefixes(&self, user: &User) -> impl Iterator<Item = Vec<u8>> + use<> {
+        let gaps = self.unreadable(user);
+        let starts = std::iter::once(Some(Vec::new())).chain(gaps.iter().map(|gap| gap.end.clone()));
+        let ends = gaps.iter().map(|gap| gap.start.clone());
+        let granted: Vec<_> = starts.zip(ends).filter_map(|(start, end)| Some((start?, end))).collect();
+        granted.into_iter().flat_map(|(start, end)| ranges::prefixes_between(&start, &end))
+    }
+
     /// Like [`Self::unreadable`], for writing through a lease or a prepared transaction.
     pub fn unwritable(&self, user: &User) -> Vec<Range> {
         self.withheld(user, BuiltIn::writes_all_keys, |role| &role.write)

@@ -16,8 +16,8 @@ use understudy_wal::{CommitRecord, DecodedRecord, GcHorizon, KeyMeta, Op};
 
 pub use self::error::StoreError;
 pub(crate) use self::error::is_no_space;
-use crate::StoreStats;
 use crate::usage::{Detail, Grouping, KeyUsage, UsageCounter};
+use crate::{Entries, StoreStats};
 
 /// The use of a request id by a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -170,28 +170,12 @@ pub struct PageLimit {
     pub bytes_max: usize,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ScanEntry {
-    pub key: Bytes,
-    pub value: Bytes,
-    /// The end of the commit that wrote the value, with its timeline.
-    pub version: Position,
-    pub meta: KeyMeta,
-}
-
-impl ScanEntry {
-    pub fn new(key: Bytes, VersionedValue { value, version, meta }: VersionedValue) -> Self {
-        Self { key, value, version, meta }
-    }
-}
-
-/// A part of the result of a scan. Neighbouring entries may share a buffer of a few kilobytes, so a caller that keeps only
-/// some of many entries should copy them.
+/// A part of the result of a scan.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ScanPage {
     /// In the order of the scan. May be empty although `next` is set, because a page also limits the number of deleted keys that
     /// it reads.
-    pub entries: Vec<ScanEntry>,
+    pub entries: Entries,
     /// The first key of the next page; `None` at the end of the range.
     pub next: Option<Bytes>,
 }
@@ -212,7 +196,7 @@ impl CountedPage {
     }
 
     pub(crate) fn of(ScanPage { entries, next }: ScanPage) -> Self {
-        Self { keys: entries.len() as u64, read_bytes: entries.iter().map(|entry| entry.key.len()).sum(), next }
+        Self { keys: entries.len() as u64, read_bytes: entries.data_bytes(), next }
     }
 }
 

@@ -14,6 +14,7 @@
 
 mod api;
 mod deletions;
+mod entries;
 pub mod key;
 mod key_set;
 pub mod memory;
@@ -22,9 +23,10 @@ mod stats;
 pub mod usage;
 
 pub use api::{
-    CheckpointFile, CountedPage, KeyRange, Order, PageLimit, Scan, ScanEntry, ScanPage, Snapshot, Space, Store,
-    StoreError, UsedRequest, Values, VersionedValue,
+    CheckpointFile, CountedPage, KeyRange, Order, PageLimit, Scan, ScanPage, Snapshot, Space, Store, StoreError,
+    UsedRequest, Values, VersionedValue,
 };
+pub use entries::{Entries, EntryRef, ScanEntry, SharedEntries};
 pub use key_set::KeySet;
 pub use memory::MemoryStore;
 pub use rocks::{

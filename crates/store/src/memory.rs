@@ -12,9 +12,10 @@ use parking_lot::{Mutex, MutexGuard};
 use understudy_types::{Lsn, Position, RequestId, TimelineId};
 use understudy_wal::{DecodedRecord, GcHorizon, KeyMeta, Op, Record};
 
+use crate::EntryRef;
 use crate::api::{
-    KeyRange, Order, Scan, ScanEntry, ScanPage, Snapshot, Space, Store, StoreError, UsedRequest, Values,
-    VersionedValue, check_order, raised_horizon,
+    KeyRange, Order, Scan, ScanPage, Snapshot, Space, Store, StoreError, UsedRequest, Values, VersionedValue,
+    check_order, raised_horizon,
 };
 use crate::deletions::DeletionSummary;
 use crate::usage::UsageCounter;
@@ -221,7 +222,7 @@ impl Snapshot for MemorySnapshot<'_> {
                 page.next = Some(key.clone());
                 break;
             }
-            page.entries.push(ScanEntry::new(key.clone(), found));
+            page.entries.push(EntryRef { key, value: &found.value, version: found.version, meta: &found.meta });
         }
         Ok(page)
     }

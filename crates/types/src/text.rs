@@ -3,6 +3,7 @@
 //! A request may contain megabytes where a name is expected, but an error must fit into HTTP/2 headers and log
 //! lines.
 
+use std::borrow::Cow;
 use std::error::Error;
 
 const SHOWN_CHARS_MAX: usize = 80;
@@ -19,6 +20,10 @@ pub fn shown(text: &str) -> String {
 /// Escapes what a terminal or a reader of logs would act on: line breaks, escape sequences, other control characters, and
 /// changes of the writing direction. A second call changes nothing, and compact JSON keeps its meaning.
 pub fn one_line(text: &str) -> String {
+    if is_plain_ascii(text.as_bytes()) {
+        return text.to_owned();
+    }
+
     let mut line = String::with_capacity(text.len());
     for character in text.chars() {
         match character {
@@ -32,6 +37,19 @@ pub fn one_line(text: &str) -> String {
         }
     }
     line
+}
+
+/// Whether all bytes are printable ASCII, so that they need no escaping and take one column each.
+#[inline]
+pub fn is_plain_ascii(bytes: &[u8]) -> bool {
+    // Without an early exit, the compiler checks many bytes at once.
+    bytes.iter().fold(true, |is_plain, byte| is_plain & (b' '..=b'~').contains(byte))
+}
+
+/// Like [`one_line`], but keeps the line ends.
+pub fn escape_lines(text: &str) -> Cow<'_, str> {
+    let is_plain = text.bytes().fold(true, |is_plain, byte| is_plain & matches!(byte, b' '..=b'~' | b'\n'));
+    if is_plain { text.into() } else { text.split('\n').map(one_line).collect::<Vec<_>>().join("\n").into() }
 }
 
 /// The first `chars_max` characters of a text, followed by three dots if there are more.

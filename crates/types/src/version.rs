@@ -26,6 +26,8 @@ pub enum Feature {
     Changes,
     /// A member gains or loses its vote, and keeps its data.
     MovingVotes,
+    /// A slot belongs to the user who has created it.
+    OwnedSlots,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -97,7 +99,7 @@ impl Feature {
     pub const fn since(self) -> ClusterVersion {
         match self {
             Self::Changes => ClusterVersion::OLDEST,
-            Self::MovingVotes => ClusterVersion(13),
+            Self::MovingVotes | Self::OwnedSlots => ClusterVersion(13),
         }
     }
 }
@@ -121,6 +123,7 @@ impl fmt::Display for Feature {
         f.write_str(match self {
             Self::Changes => "a change of the cluster",
             Self::MovingVotes => "moving a vote",
+            Self::OwnedSlots => "a slot of a user without the role replication",
         })
     }
 }

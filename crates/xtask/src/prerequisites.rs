@@ -6,6 +6,7 @@
 
 pub mod dotnet;
 pub mod etcd;
+pub mod go;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -44,7 +44,9 @@ async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()
     let dashboard: serde_json::Value = serde_json::from_slice(&std::fs::read(from.join("dashboard.json"))?)?;
     let panels = dashboard["panels"].as_array().context("panels")?;
     for target in panels.iter().flat_map(|panel| panel["targets"].as_array().into_iter().flatten()) {
-        wait_for(&url, target["expr"].as_str().context("an expression")?).await?;
+        let expression = target["expr"].as_str().context("an expression")?;
+        ensure!(expression.contains(r#"cluster="$cluster""#), "{expression} mixes clusters");
+        wait_for(&url, &expression.replace("$cluster", "main")).await?;
     }
     let alerts = query(&url, "ALERTS")?;
     ensure!(alerts.trim().is_empty(), "a healthy cluster has alerts: {alerts}");
@@ -64,6 +66,23 @@ async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()
     at(&cluster, &["resume"]).await?;
     wait_for(&url, r#"absent(ALERTS{alertname="UnderstudyNoRecentBackup"})"#).await?;
     cluster.finish().await
+}
+
+#[test]
+#[ignore = "needs Prometheus"]
+fn a_healthy_cluster_silences_no_alert_of_another() -> Result<()> {
+    requires::program("promtool", "--version")?;
+    let dir = workspace().join("docker/observability");
+    run(Command::new("promtool").args(["test", "rules", "alerts.test.yml"]).current_dir(&dir))?;
+
+    let rules = std::fs::read_to_string(dir.join("alerts.yml"))?;
+    for mixing in ["max(", "min(", "sum(", "avg(", "count("] {
+        ensure!(!rules.contains(mixing), "a rule has {mixing} without the label cluster");
+    }
+    for labels in rules.split(" by (").skip(1).chain(rules.split(" on (").skip(1)) {
+        ensure!(labels.starts_with("cluster"), "a rule mixes clusters: {:?}", labels.lines().next());
+    }
+    Ok(())
 }
 
 /// Uses `prometheus.yml` in `dir`. Returns the server and its URL.

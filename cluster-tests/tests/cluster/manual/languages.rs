@@ -1,4 +1,4 @@
-//! Runs the examples in Rust, Python and TypeScript, and the commands on the pages for application developers.
+//! Runs the examples in Rust, Python, Go and TypeScript, and the commands on the pages for application developers.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -91,8 +91,11 @@ struct Script {
 
 impl Script {
     fn start(interpreter: &Path, script: &Path, endpoints: &str) -> Result<Self> {
-        let mut command = tokio::process::Command::new(interpreter);
-        command.arg(script).arg(endpoints).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        Self::run(tokio::process::Command::new(interpreter).arg(script), endpoints)
+    }
+
+    fn run(command: &mut tokio::process::Command, endpoints: &str) -> Result<Self> {
+        command.arg(endpoints).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn()?;
         let output = BufReader::new(child.stdout.take().context("a pipe")?).lines();
         Ok(Self { child, output })
@@ -220,6 +223,53 @@ async fn the_examples_follow_the_primary_and_count_each_call_once() -> Result<()
     assert_eq!(visitor.call().await?.parse::<u64>()?, visits.start);
     assert_eq!(client.get("visits").await?.found.context("the visits")?.value, visits.start.to_string());
     drop((follower, counters, visitor));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Go, TypeScript"]
+async fn the_counters_in_go_and_typescript_count_once_through_a_kill_and_a_freeze() -> Result<()> {
+    let go = tool("the compiled example in Go", "UNDERSTUDY_GO")?;
+    let typescript = tool("the compiled example in TypeScript", "UNDERSTUDY_TYPESCRIPT")?.with_file_name("counter.js");
+    let mut cluster = Cluster::start(&Options::default()).await?;
+    let mut values: Vec<usize> = Vec::new();
+    for is_frozen in [false, true] {
+        // Both begin at the node that fails.
+        let primary = cluster.wait_settled().await?;
+        let endpoints = format!("{},{}", cluster.address(&primary), cluster.endpoints().join(","));
+        let mut counters = [
+            Script::run(&mut tokio::process::Command::new(&go), &endpoints)?,
+            Script::start(Path::new("node"), &typescript, &endpoints)?,
+        ];
+        for counter in &mut counters {
+            values.push(counter.call().await?.parse()?);
+        }
+
+        try_join_all(counters.iter_mut().map(|counter| counter.send(CALLS))).await?;
+        if is_frozen { cluster.freeze(&primary) } else { cluster.kill9(&primary) }?;
+        for counter in &mut counters {
+            counter.send(1).await?;
+            for _ in 0..=CALLS {
+                values.push(counter.receive().await?.parse()?);
+            }
+        }
+        if is_frozen { cluster.thaw(&primary) } else { cluster.start_node(&primary) }?;
+    }
+    values.sort_unstable();
+    assert_eq!(values, (1..=values.len()).collect::<Vec<_>>());
+
+    // An error that no retry can mend ends them.
+    let client = Client::connect(cluster.endpoints(), understudy_client::Options::default()).await?;
+    client.put("counter", "no number").await?;
+    let endpoints = cluster.endpoints().join(",");
+    for mut counter in [
+        Script::run(&mut tokio::process::Command::new(&go), &endpoints)?,
+        Script::start(Path::new("node"), &typescript, &endpoints)?,
+    ] {
+        counter.send(1).await?;
+        assert!(!tokio::time::timeout(WAIT_MAX / 2, counter.child.wait()).await??.success());
+    }
+    cluster.wait_settled().await?;
     cluster.finish().await
 }
 

@@ -37,6 +37,18 @@ async fn an_admin_logs_in_and_changes_the_cluster() -> Result<()> {
 
 #[tokio::test]
 #[ignore = "needs Chromium"]
+async fn a_page_does_not_take_its_node_for_the_cluster() -> Result<()> {
+    let chromium = chromium()?;
+    let mut cluster = prepare(Options::default())?;
+    for name in ["n1", "n2", "n3"] {
+        show_data(&mut cluster, name);
+    }
+    cluster.launch_mut("n3").arguments.push("--hot-standby=false".to_owned());
+    run("tests/nodes.js", &chromium, cluster, "").await
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium"]
 async fn fifty_members_and_an_election_are_shown() -> Result<()> {
     let chromium = chromium()?;
     run("tests/large.js", &chromium, prepare(one_node())?, "").await

@@ -31,6 +31,7 @@ macro_rules! kinds {
 
 kinds! {
     NoWrites: "no_writes",
+    FrequentElections: "frequent_elections",
     WritesWait: "writes_wait",
     CommitsWait: "commits_wait",
     OldPreparedTransaction: "old_prepared_transaction",

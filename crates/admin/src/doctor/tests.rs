@@ -35,12 +35,15 @@ fn found(change: impl FnOnce(&mut v1::StatusResponse)) -> String {
     let mut status = healthy();
     change(&mut status);
     let findings = of_nodes(&status).into_iter().chain(of_settings(&status)).chain(of_disk(&status));
+    let findings = findings.chain(of_elections(&status));
     findings.map(|finding| finding.problem).collect::<Vec<_>>().join("; ")
 }
 
 #[test]
 fn each_problem_is_found_and_a_healthy_cluster_has_none() {
     assert_eq!(found(|_| {}), "");
+    assert_eq!(found(|status| status.recent_elections = 5), "");
+    assert!(found(|status| status.recent_elections = 15).starts_with("there were 15 elections"));
     assert!(found(|status| status.members.truncate(1)).starts_with("there is one voter"));
     assert!(found(|status| status.members.truncate(2)).starts_with("there are two voters"));
     let one_host =

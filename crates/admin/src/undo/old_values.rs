@@ -92,10 +92,7 @@ impl OldValues {
     pub fn before(&self, key: &[u8], lsn: Lsn) -> Result<Option<(Bytes, KeyMeta)>, RpcError> {
         match self {
             Self::History(engine) => {
-                // Only the store shows the stamp, and only the engine checks that the history still reaches so far.
-                let stored = engine.store().get(key, before(lsn));
-                engine.get(key, before(lsn)).map_err(read_error)?;
-                Ok(stored.map_err(failed)?.map(|old| (old.value, old.meta)))
+                Ok(engine.get_stored(key, before(lsn)).map_err(read_error)?.map(|old| (old.value, old.meta)))
             }
             Self::Rebuilt(rebuilt) => rebuilt.before(key, lsn),
         }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 use understudy_types::text::cut;
@@ -17,6 +18,22 @@ pub(super) const FACT_CHARS_MAX: usize = 512;
 /// The metadata in which [`RpcError::relayed`] keeps an unknown reason and its code. Neither is sent as metadata.
 const RELAYED_REASON: &str = "relayed_reason";
 const RELAYED_CODE: &str = "relayed_code";
+/// For clients that lack the definitions of the details.
+const REASON_TRAILER: &str = "understudy-reason";
+/// With a negative value, a channel does not retry, whatever its policy says about the code.
+const PUSHBACK_TRAILER: &str = "grpc-retry-pushback-ms";
+
+fn status_of(code: Code, message: String, reason: String, metadata: HashMap<String, String>) -> Status {
+    let mut trailers = MetadataMap::new();
+    if let Ok(reason) = reason.parse() {
+        trailers.insert(REASON_TRAILER, reason);
+    }
+    if Reason::from_name(&reason).is_some_and(|reason| !reason.is_retryable()) {
+        trailers.insert(PUSHBACK_TRAILER, MetadataValue::from_static("-1"));
+    }
+    let details = ErrorDetails::with_error_info(reason, DOMAIN, metadata);
+    Status::with_error_details_and_metadata(code, message, details, trailers)
+}
 
 impl RpcError {
     pub fn code(&self) -> Code {
@@ -97,12 +114,7 @@ impl From<RpcError> for Status {
             let chars_max = if key == CAUSE { MESSAGE_CHARS_MAX } else { FACT_CHARS_MAX };
             (key, cut(&value, chars_max))
         });
-        let metadata: HashMap<String, String> = facts.collect();
-        Status::with_error_details(
-            code,
-            cut(&error.message, MESSAGE_CHARS_MAX),
-            ErrorDetails::with_error_info(reason, DOMAIN, metadata),
-        )
+        status_of(code, cut(&error.message, MESSAGE_CHARS_MAX), reason, facts.collect())
     }
 }
 
@@ -127,7 +139,6 @@ impl From<Status> for v1::CommitFailure {
 /// The status that a single commit would have returned.
 impl From<v1::CommitFailure> for Status {
     fn from(failure: v1::CommitFailure) -> Self {
-        let details = ErrorDetails::with_error_info(failure.reason, DOMAIN, failure.metadata);
-        Status::with_error_details(Code::from_i32(failure.code), failure.message, details)
+        status_of(Code::from_i32(failure.code), failure.message, failure.reason, failure.metadata)
     }
 }

@@ -49,7 +49,7 @@ impl RestoredKeys {
             Some(next) => scan.continue_at(next),
             None => self.rest = None,
         }
-        Ok(Some(page.entries))
+        Ok(Some(page.entries.into_iter().collect()))
     }
 
     pub fn close(self) -> Result<(), RestoreError> {

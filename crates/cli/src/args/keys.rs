@@ -5,7 +5,7 @@ use clap::builder::NonEmptyStringValueParser;
 
 #[derive(Debug, Clone, Copy, Args)]
 pub struct KeyArgs {
-    /// Read keys as hexadecimal digits, two per byte, for keys that are not text
+    /// Keys are hexadecimal digits, two per byte, for keys that are not text
     #[arg(long)]
     pub hex_key: bool,
 }

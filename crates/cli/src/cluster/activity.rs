@@ -32,6 +32,12 @@ pub struct ActivityArgs {
     limit: u32,
 }
 
+impl ActivityArgs {
+    pub fn only_reads(&self) -> bool {
+        self.command.is_none()
+    }
+}
+
 #[derive(Debug, Subcommand)]
 enum ActivityCommand {
     /// Close the connection of a client; its open commits may still take effect

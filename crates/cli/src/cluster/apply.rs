@@ -34,7 +34,7 @@ use self::rollout::SupersededError;
 use self::session::{Session, any_listens};
 use crate::args::Global;
 use crate::exit::{Exit, UsageError};
-use crate::output::{Printer, Report, one_line, print_note};
+use crate::output::{Printer, Purpose, Report, one_line, print_note};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -60,7 +60,7 @@ pub struct ApplyArgs {
 struct NotYet(String);
 
 pub async fn run(global: &Global, args: ApplyArgs) -> anyhow::Result<Report> {
-    let printer = global.output;
+    let printer = if args.dry_run { global.output.with_purpose(Purpose::Answer) } else { global.output };
     let mut changes = Changes { printer, lines: Vec::new(), seen: BTreeSet::new(), unsure: BTreeSet::new() };
     let outcome = apply(global, &args, &mut changes).await;
 
@@ -75,7 +75,7 @@ pub async fn run(global: &Global, args: ApplyArgs) -> anyhow::Result<Report> {
         outcome => report.fail_if(outcome),
     };
     // The exit code must tell the outcome even if nobody reads the output.
-    printer.print_and_go_on(report).map(Report::from)
+    printer.print(report).map(Report::from)
 }
 
 enum Outcome {
@@ -144,7 +144,7 @@ impl Changes {
             if !self.seen.insert(line.clone()) {
                 continue;
             }
-            self.printer.print_and_go_on(Report::empty().text(one_line(&line) + "\n"))?;
+            self.printer.print(Report::empty().text(one_line(&line) + "\n"))?;
             self.lines.push(line);
         }
         Ok(())

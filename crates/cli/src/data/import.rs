@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow};
+use anyhow::anyhow;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use indicatif::{HumanCount, ProgressBar, ProgressFinish, ProgressStyle};
@@ -121,8 +121,7 @@ pub async fn etcd(global: &Global, args: ImportEtcdArgs) -> anyhow::Result<Repor
     }
 
     let imported = imported.map_err(|error| anyhow!("{}; {INCOMPLETE}", why(error)))?;
-    let printed = global.output.print(result_report(first, undo_command, imported));
-    printed.map(Report::from).context("the import is complete, but its result cannot be printed")
+    Ok(result_report(first, undo_command, imported))
 }
 
 fn not_begun(error: ImportError) -> anyhow::Result<Report> {

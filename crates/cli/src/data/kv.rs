@@ -17,6 +17,7 @@ use understudy_client::{
     Client, ClientError, Commit, Compare, Entry, Keys, PutStep, ReadOptions, Reason, Relation, Scan, Step, Txn,
 };
 use understudy_types::limits::VALUE_BYTES_MAX;
+use understudy_types::text::{is_plain_ascii, one_line};
 
 use self::args::{CommitArgs, DeleteArgs, GetArgs, PutArgs, ScanArgs};
 use self::item::{info_json, info_text};
@@ -241,11 +242,13 @@ pub async fn scan(client: &Client, printer: Printer, has_timeout: bool, mut args
     if args.count {
         return count(client, has_timeout, args).await;
     }
+    let is_terminal = stdout().is_terminal();
+    let is_hex = args.range.keys.hex_key;
     let range = range_of(args.range)?.limit(args.limit).read(args.read.options());
     let range = if args.reverse { range.reverse() } else { range };
     let mut scan = client.scan(if args.keys_only { range.keys_only() } else { range }).await?;
     // Other programs may process the keys, so they are only truncated on a terminal.
-    let key_chars_max = if stdout().is_terminal() { KEY_CHARS_MAX } else { usize::MAX };
+    let key_chars_max = if is_terminal { KEY_CHARS_MAX } else { usize::MAX };
     let mut rows: Vec<Entry> = Vec::new();
     let mut first = true;
     let mut batch = printer.batch();
@@ -253,9 +256,18 @@ pub async fn scan(client: &Client, printer: Printer, has_timeout: bool, mut args
         let entry = scan.next().await;
         let ended = !matches!(entry, Some(Ok(_)));
         if ended || rows.len() == ROWS_MAX {
-            let text = || if args.keys_only { keys_text(&rows) } else { rows_text(&rows, first, key_chars_max) };
+            let mut listed = Ok(());
+            let text = || {
+                if !args.keys_only {
+                    return rows_text(&rows, first, key_chars_max);
+                }
+                let mut text = String::new();
+                listed = rows.iter().try_for_each(|entry| add_key_line(&mut text, &entry.key, is_hex, is_terminal));
+                text
+            };
             batch.add_all(text, rows.iter().map(|entry| entry_json(entry, !args.keys_only)));
             batch.print()?;
+            listed?;
             first = false;
             rows.clear();
         }
@@ -281,9 +293,21 @@ async fn count(client: &Client, has_timeout: bool, args: ScanArgs) -> anyhow::Re
     Ok(Report::new(format!("{}\n", counted.count), json))
 }
 
-/// One whole key on each line, without a header.
-fn keys_text(rows: &[Entry]) -> String {
-    rows.iter().map(|entry| escape(&entry.key, usize::MAX) + "\n").collect()
+/// Another command can take a line from a pipe as it is, or the listing fails.
+fn add_key_line(text: &mut String, key: &[u8], is_hex: bool, is_terminal: bool) -> anyhow::Result<()> {
+    let printable = std::str::from_utf8(key).ok().filter(|text| is_plain_ascii(key) || one_line(text) == *text);
+    match printable {
+        _ if is_hex => *text += &hex::encode(key),
+        _ if is_terminal => *text += &escape(key, usize::MAX),
+        Some(key) => *text += key,
+        None => anyhow::bail!(
+            "the key \"{}\" is not printable, so the list ends before it; give --hex-key to scan, and to the command \
+             that gets its keys",
+            escape(key, KEY_CHARS_MAX)
+        ),
+    }
+    text.push('\n');
+    Ok(())
 }
 
 fn rows_text(rows: &[Entry], has_header: bool, key_chars_max: usize) -> String {

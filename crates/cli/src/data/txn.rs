@@ -18,7 +18,7 @@ use crate::data::kv::key_of;
 use crate::data::kv::outcome::{already_text, write_report};
 use crate::exit::Exit;
 use crate::input::read_text_up_to;
-use crate::output::{JsonPosition, Report, print_note};
+use crate::output::{JsonPosition, Printer, Purpose, Report, print_note};
 
 /// The largest transaction fits, also in base64.
 const FILE_BYTES_MAX: u64 = 2 * COMMIT_BYTES_MAX as u64;
@@ -26,6 +26,7 @@ const FILE_BYTES_MAX: u64 = 2 * COMMIT_BYTES_MAX as u64;
 /// Runs a transaction, or prepares it under `global_id`. The words are checked before a connection is made.
 pub async fn run(
     connect: impl AsyncFnOnce() -> anyhow::Result<Client>,
+    printer: Printer,
     args: TxnArgs,
     global_id: Option<GlobalId>,
 ) -> anyhow::Result<Report> {
@@ -40,7 +41,7 @@ pub async fn run(
         None => client.txn(txn).await,
     };
 
-    Ok(write_report(outcome, |outcome| {
+    let report = write_report(outcome, |outcome| {
         let done = match (&global_id, outcome.succeeded) {
             (Some(global_id), true) => format!("prepared \"{global_id}\""),
             (Some(_), false) => "not prepared: a compare did not hold".to_owned(),
@@ -49,7 +50,9 @@ pub async fn run(
             (None, false) => "a compare did not hold; the steps after else ran".to_owned(),
         };
         results_report(&label, &outcome, &done)
-    }))
+    });
+    let only_reads = !can_write && global_id.is_none();
+    if only_reads { printer.with_purpose(Purpose::Answer).print(report).map(Report::from) } else { Ok(report) }
 }
 
 fn results_report(label: &Label, outcome: &TxnOutcome, done: &str) -> Report {

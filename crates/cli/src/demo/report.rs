@@ -70,7 +70,7 @@ impl Narrator {
 
     /// A closed pipe does not end the demo, which must still stop its servers.
     fn line(self, line: &str) {
-        self.printer.print_and_go_on(Report::empty().text(one_line(line) + "\n").json_notes([line])).ok();
+        self.printer.print(Report::empty().text(one_line(line) + "\n").json_notes([line])).ok();
     }
 
     fn item(self, name: &str, text: &str) {

@@ -1,6 +1,7 @@
-//! The only code that knows the format of `--output`.
+//! The only code that knows the format of `--output`, and what it means if the output cannot be written.
 
-use std::io::{self, Write};
+use std::io;
+use std::sync::Once;
 
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
@@ -14,7 +15,18 @@ use crate::exit::Exit;
 ///
 /// It deliberately cannot tell its format, so a command always provides both.
 #[derive(Debug, Clone, Copy)]
-pub struct Printer(Format);
+pub struct Printer(Format, Purpose);
+
+/// What the output is to a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// The command changes something. It finishes its work whatever happens to the output, and its exit code tells of the work.
+    Receipt,
+    /// The command only reads, so it fails without its output. If the reader closes the pipe, the exit code still has the verdict.
+    Answer,
+    /// Like an answer, but the command ends with success when the reader has closed the pipe, as `head` does.
+    Listing,
+}
 
 #[derive(Debug, Clone, Copy)]
 enum Format {
@@ -23,19 +35,35 @@ enum Format {
 }
 
 impl Printer {
-    pub const JSON: Self = Self(Format::Json);
+    pub const JSON: Self = Self(Format::Json, Purpose::Receipt);
 
-    /// Returns how the report ends. Exits successfully when the reader has closed the pipe, as `head` does.
-    pub fn print(self, report: Report) -> anyhow::Result<Exit> {
-        self.print_with(report, print_bytes)
+    pub fn with_purpose(self, purpose: Purpose) -> Self {
+        Self(self.0, purpose)
     }
 
-    /// Like [`Self::print`], for a command that must finish its work even if the reader has closed the pipe.
-    pub fn print_and_go_on(self, report: Report) -> anyhow::Result<Exit> {
-        self.print_with(report, |bytes| match io::stdout().write_all(bytes) {
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-            written => written,
-        })
+    /// For output that has no form in JSON.
+    pub fn as_text(self) -> Self {
+        Self(Format::Table, self.1)
+    }
+
+    /// Returns how the report ends.
+    pub fn print(self, report: Report) -> anyhow::Result<Exit> {
+        self.print_with(report, |bytes| self.write(bytes))
+    }
+
+    fn write(self, bytes: &[u8]) -> io::Result<()> {
+        static WARNING: Once = Once::new();
+
+        let Err(error) = print_bytes(bytes) else { return Ok(()) };
+        match (self.1, error.kind() == io::ErrorKind::BrokenPipe) {
+            (Purpose::Listing, true) => Exit::Done.now(),
+            (Purpose::Receipt | Purpose::Answer, true) => {}
+            (Purpose::Receipt, false) => WARNING.call_once(|| {
+                print_note(format!("warning: cannot write to standard output: {error}; the work is not affected"));
+            }),
+            (Purpose::Answer | Purpose::Listing, false) => return Err(error),
+        }
+        Ok(())
     }
 
     fn print_with(self, report: Report, write: impl FnOnce(&[u8]) -> io::Result<()>) -> anyhow::Result<Exit> {
@@ -71,7 +99,7 @@ impl Printer {
 
 impl ValueEnum for Printer {
     fn value_variants<'a>() -> &'a [Self] {
-        &[Self(Format::Table), Self(Format::Json)]
+        &[Self(Format::Table, Purpose::Receipt), Self::JSON]
     }
 
     fn to_possible_value(&self) -> Option<PossibleValue> {
@@ -106,17 +134,21 @@ impl Batch {
 
     /// Prints like [`Printer::print`], and empties the batch.
     pub fn print(&mut self) -> io::Result<()> {
-        print_bytes(escape_lines(&std::mem::take(&mut self.lines)).as_bytes())
+        self.printer.write(escape_lines(&std::mem::take(&mut self.lines)).as_bytes())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
     use super::*;
+
+    const TABLE: Printer = Printer(Format::Table, Purpose::Answer);
 
     #[test]
     fn a_batch_computes_only_its_own_format() {
-        let mut table = Printer(Format::Table).batch();
+        let mut table = TABLE.batch();
         table.add(|| "one\n".to_owned(), || -> u8 { panic!("JSON for a table") });
         assert_eq!(table.lines, "one\n");
 
@@ -129,7 +161,7 @@ mod tests {
     fn a_report_that_fails_is_printed_first() {
         let report = Report::new("a\x07\n", 1).fail(anyhow::anyhow!("too late"));
         let mut printed = Vec::new();
-        let end = Printer(Format::Table).print_with(report, |bytes| printed.write_all(bytes));
+        let end = TABLE.print_with(report, |bytes| printed.write_all(bytes));
 
         assert_eq!(printed, b"a\\x07\n");
         assert_eq!(end.unwrap_err().to_string(), "too late");

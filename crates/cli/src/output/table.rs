@@ -1,9 +1,11 @@
 //! Tables without borders.
 
-use std::fmt::Display;
+use std::fmt::{Display, Write};
 
-use comfy_table::{Cell, CellAlignment, presets};
-use understudy_types::text::one_line;
+use understudy_types::text::{is_plain_ascii, one_line};
+use unicode_width::UnicodeWidthStr;
+
+const GAP: usize = 2;
 
 /// A column is a header with the function that gives its cell for a row:
 ///
@@ -13,8 +15,37 @@ use understudy_types::text::one_line;
 #[must_use]
 pub struct Table<'a, Row> {
     rows: Vec<&'a Row>,
-    /// Each begins with its header.
-    columns: Vec<Vec<Cell>>,
+    columns: Vec<Column>,
+}
+
+#[derive(Default)]
+struct Column {
+    /// The header, followed by all cells.
+    texts: String,
+    cells: Vec<Cell>,
+    width: usize,
+    is_right_aligned: bool,
+}
+
+struct Cell {
+    bytes: std::ops::Range<usize>,
+    width: usize,
+}
+
+impl Column {
+    fn push(&mut self, cell: impl Display) {
+        let start = self.texts.len();
+        write!(self.texts, "{cell}").expect("writing to a string does not fail");
+
+        let mut width = self.texts.len() - start;
+        if !is_plain_ascii(&self.texts.as_bytes()[start..]) {
+            let escaped = one_line(&self.texts.split_off(start));
+            width = escaped.width();
+            self.texts += &escaped;
+        }
+        self.width = self.width.max(width);
+        self.cells.push(Cell { bytes: start..self.texts.len(), width });
+    }
 }
 
 impl<'a, Row> Table<'a, Row> {
@@ -24,18 +55,19 @@ impl<'a, Row> Table<'a, Row> {
 
     /// Adds a column that is aligned to the left.
     pub fn text<T: Display>(self, header: &str, cell: impl Fn(&'a Row) -> T) -> Self {
-        self.column(header, CellAlignment::Left, cell)
+        self.column(header, false, cell)
     }
 
     /// Adds a column that is aligned to the right.
     pub fn number<T: Display>(self, header: &str, cell: impl Fn(&'a Row) -> T) -> Self {
-        self.column(header, CellAlignment::Right, cell)
+        self.column(header, true, cell)
     }
 
-    fn column<T: Display>(mut self, header: &str, alignment: CellAlignment, cell: impl Fn(&'a Row) -> T) -> Self {
-        let texts = self.rows.iter().map(|row| one_line(&cell(row).to_string()));
-        let texts = std::iter::once(header.to_owned()).chain(texts);
-        self.columns.push(texts.map(|text| Cell::new_owned(text).set_alignment(alignment)).collect());
+    fn column<T: Display>(mut self, header: &str, is_right_aligned: bool, cell: impl Fn(&'a Row) -> T) -> Self {
+        let mut column = Column { is_right_aligned, ..Column::default() };
+        column.push(header);
+        self.rows.iter().for_each(|row| column.push(cell(row)));
+        self.columns.push(column);
         self
     }
 
@@ -47,21 +79,26 @@ impl<'a, Row> Table<'a, Row> {
         self
     }
 
-    /// The lines of the table, without trailing blanks and common indentation.
+    /// The lines of the table, without trailing blanks.
     pub fn render(self) -> String {
-        let mut table = comfy_table::Table::new();
-        table.load_style(presets::NOTHING);
-
-        let mut columns: Vec<_> = self.columns.into_iter().map(Vec::into_iter).collect();
-        let mut next_row = || columns.iter_mut().filter_map(Iterator::next).collect::<Vec<Cell>>();
-        table.set_header(next_row());
-        for _ in &self.rows {
-            table.add_row(next_row());
+        let width: usize = self.columns.iter().map(|column| column.width + GAP).sum();
+        let blanks = " ".repeat(width);
+        let mut text = String::new();
+        for row in 0..=self.rows.len() {
+            let start = text.len();
+            let mut indent = 0;
+            for column in self.columns.iter().filter(|column| column.width > 0) {
+                let cell = &column.cells[row];
+                let padding = column.width - cell.width;
+                let before = if column.is_right_aligned { padding } else { 0 };
+                text += &blanks[..indent + before];
+                text += &column.texts[cell.bytes.clone()];
+                indent = padding - before + GAP;
+            }
+            text.truncate(start + text[start..].trim_end().len());
+            text.push('\n');
         }
-
-        let lines: Vec<String> = table.lines().map(|line| line.trim_end().to_owned()).collect();
-        let indent = lines.iter().map(|line| line.len() - line.trim_start().len()).min().unwrap_or(0);
-        lines.iter().map(|line| format!("{}\n", line.get(indent..).unwrap_or_default())).collect()
+        text
     }
 }
 

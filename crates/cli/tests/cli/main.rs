@@ -6,5 +6,6 @@ mod commands;
 mod fake;
 mod load;
 mod outputs;
+mod scripts;
 mod timeout;
 mod wal;

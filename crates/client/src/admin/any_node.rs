@@ -260,8 +260,11 @@ fn address_of(answers: &[NodeAnswer<v1::StatusResponse>], name: &str) -> Result<
     let id_of = |status: &v1::StatusResponse, name: &str| {
         Some(status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name))?.node_id.clone())
     };
+    let silent = answers.iter().filter(|node| node.answer.is_err()).map(|node| node.address.as_str());
+    let silent = Vec::from_iter(silent).join(", ");
+    let tried = if silent.is_empty() { String::new() } else { format!("; nothing answers at {silent}") };
     let newest =
-        best_informed(answers).ok_or_else(|| format!("no server named {name} answers; no other does either"))?;
+        best_informed(answers).ok_or_else(|| format!("no server named {name} answers; no other does either{tried}"))?;
 
     let mut servers: Vec<_> =
         answers.iter().filter_map(|node| Some((&node.address, node.answer.as_ref().ok()?))).collect();
@@ -277,7 +280,7 @@ fn address_of(answers: &[NodeAnswer<v1::StatusResponse>], name: &str) -> Result<
         }
         others.push(replaced.map_or_else(|| own.clone(), |id| format!("{id} (the replaced {own})")));
     }
-    Err(format!("no server named {name} answers; these do: {}", others.join(", ")))
+    Err(format!("no server named {name} answers; these do: {}{tried}", others.join(", ")))
 }
 
 #[cfg(test)]

@@ -8,6 +8,8 @@ use understudy_api::v1::{self, keys};
 use understudy_types::limits::{self, KEY_BYTES_MAX, LimitError};
 use understudy_types::{LeaseId, Lsn, Position};
 
+use crate::kv::scan::Scan;
+
 /// One key, a prefix, or a range. Text and bytes convert into one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keys(keys::Keys);
@@ -27,6 +29,14 @@ impl Keys {
         Self(keys::Keys::Range(keys::Range { start: start.into(), end: end.into() }))
     }
 
+    pub(crate) fn to_scan(&self) -> Scan {
+        match &self.0 {
+            keys::Keys::Key(key) => Scan::range(key.clone(), after_key(key)),
+            keys::Keys::Prefix(prefix) => Scan::prefix(prefix.clone()),
+            keys::Keys::Range(range) => Scan::range(range.start.clone(), range.end.clone()),
+        }
+    }
+
     /// The keys of this selection from `start` on. `start` must be one of them.
     pub(crate) fn starting_at(&self, start: Bytes) -> Self {
         match &self.0 {
@@ -34,6 +44,13 @@ impl Keys {
             keys::Keys::Prefix(prefix) => Self::range(start, after_prefix(prefix)),
             keys::Keys::Range(range) => Self::range(start, range.end.clone()),
         }
+    }
+}
+
+/// The range of the scan, whatever its limit is.
+impl From<Scan> for Keys {
+    fn from(scan: Scan) -> Self {
+        Self::range(scan.start, scan.end)
     }
 }
 

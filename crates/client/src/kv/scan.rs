@@ -1,6 +1,5 @@
 //! Scans: the requested range, and the stream of entries.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +10,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 use tracing::Instrument;
 use understudy_api::error::Reason;
+use understudy_api::scan::{EncodedEntries, EntryReader};
 use understudy_api::v1;
 use understudy_types::{Position, SessionToken};
 
@@ -94,6 +94,11 @@ impl Scan {
         self.start[..] <= *key && (self.end.is_empty() || *key < self.end[..])
     }
 
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        let start = (&self.start).max(&other.start);
+        self.contains(start) && other.contains(start)
+    }
+
     /// Reads what one of the given endpoints has applied, instead of a linearizable read at the primary.
     pub fn eventual(self) -> Self {
         self.read(ReadOptions::eventual().preference(ReadPreference::Endpoints))
@@ -128,8 +133,8 @@ pub struct Entry {
 pub(crate) struct Part {
     /// `None` if one message had all entries.
     stream: Option<Pages>,
-    /// The entries of the last message that were not taken yet.
-    entries: VecDeque<v1::Entry>,
+    /// The entries of the first message, until the stream takes them.
+    first: EncodedEntries,
     position: Position,
     token: Option<SessionToken>,
 }
@@ -153,7 +158,7 @@ impl Part {
 
     fn new(first: v1::ScanResponse, stream: Option<Pages>) -> Self {
         let position = position(first.read_position);
-        Self { stream, entries: first.entries.into(), position, token: parse_token(&first.token) }
+        Self { stream, first: first.entries, position, token: parse_token(&first.token) }
     }
 }
 
@@ -182,7 +187,9 @@ impl Pages {
 pub struct ScanStream {
     client: Client,
     part: Part,
-    /// What to request if the node fails: the entries after those of `part`.
+    /// The entries of the last message that were not taken yet.
+    entries: EntryReader,
+    /// What to request if the node fails: the entries after those.
     rest: Scan,
     /// The first key of `rest` was already received.
     repeats_first: bool,
@@ -194,19 +201,21 @@ pub struct ScanStream {
 }
 
 impl ScanStream {
-    pub(crate) fn new(client: Client, scan: Scan, part: Part) -> Self {
+    pub(crate) fn new(client: Client, scan: Scan, mut part: Part) -> Self {
+        let first = std::mem::take(&mut part.first);
         let options = ReadOptions::at(part.position).preference(scan.options.preference);
         let rest = scan.read(options);
         let mut stream = Self {
             client,
             part,
+            entries: EntryReader::default(),
             rest,
             repeats_first: false,
             failing_since: None,
             resuming: JoinSet::new(),
             ended: false,
         };
-        stream.note_entries();
+        stream.accept(first, 0);
         stream
     }
 
@@ -232,8 +241,9 @@ impl ScanStream {
     /// Like [`ScanStream::next`], with the [`crate::KeyInfo`] of the entry.
     pub async fn next_item(&mut self) -> Option<Result<Item, ClientError>> {
         loop {
-            if let Some(entry) = self.part.entries.pop_front() {
-                return Some(Ok(Item::from_wire(entry)));
+            if let Some(entry) = self.entries.next() {
+                self.ended |= entry.is_err();
+                return Some(entry.map(Item::from_wire).map_err(|error| ended_early(&error.to_string())));
             }
             if self.ended {
                 return None;
@@ -250,33 +260,36 @@ impl ScanStream {
         if let Some(resumed) = self.resuming.join_next().await {
             self.part = resumed.map_err(|error| ended_early(&error.to_string()))??;
             // The last received key comes again: the next possible key, one byte longer, may exceed the limit of keys.
-            if self.repeats_first {
-                self.part.entries.pop_front();
-            }
+            let first = std::mem::take(&mut self.part.first);
+            self.accept(first, usize::from(self.repeats_first));
         } else if let Some(stream) = &mut self.part.stream {
             match stream.receive().await {
-                Ok(Some(message)) => self.part.entries = message.entries.into(),
+                Ok(Some(message)) => self.accept(message.entries, 0),
                 Ok(None) => self.ended = true,
                 Err(status) => self.resume(&status)?,
             }
         } else {
             self.ended = true;
         }
-
-        self.note_entries();
         Ok(())
     }
 
-    /// Shortens the rest by the entries that have just arrived.
-    fn note_entries(&mut self) {
-        let Some(last) = self.part.entries.back() else { return };
+    /// Takes the entries that have just arrived, except the `repeated` first ones, and shortens the rest by them.
+    fn accept(&mut self, entries: EncodedEntries, repeated: usize) {
+        let count = entries.len().saturating_sub(repeated);
+        let last = entries.last_key();
+        self.entries = entries.into_iter();
+        self.entries.by_ref().take(repeated).for_each(drop);
+
+        // A malformed entry ends the scan when it is taken.
+        let Some(last) = last.ok().flatten().filter(|_| count > 0) else { return };
         match self.rest.reverse {
-            true => self.rest.end = last.key.clone(),
-            false => (self.rest.start, self.repeats_first) = (last.key.clone(), true),
+            true => self.rest.end = last,
+            false => (self.rest.start, self.repeats_first) = (last, true),
         }
         self.failing_since = None;
         if self.rest.limit > 0 {
-            self.rest.limit = self.rest.limit.saturating_sub(self.part.entries.len() as u64);
+            self.rest.limit = self.rest.limit.saturating_sub(count as u64);
             self.ended = self.rest.limit == 0;
         }
     }

@@ -19,7 +19,7 @@ use crate::kv::keys::{KeyInfo, Keys};
 use crate::kv::read::{ReadOptions, ReadPreference};
 use crate::kv::scan::{Scan, ScanStream};
 use crate::kv::transact::{TransactOptions, Transaction};
-use crate::kv::txn::{Counted, Txn, TxnOutcome};
+use crate::kv::txn::{Counted, ManyValues, Txn, TxnOutcome};
 
 /// The number of timelines for which tokens are kept. A session that only writes, through more failovers than this,
 /// forgets the oldest token.
@@ -122,6 +122,12 @@ impl Session {
     pub async fn get_with_info(&self, key: impl Into<Bytes>) -> Result<(Read, Option<KeyInfo>), ClientError> {
         let key = key.into();
         self.read(|options| self.client.read_with_info(key.clone(), options), |(read, _)| read.token).await
+    }
+
+    /// As [`Client::get_many`]. The read sees at least what the session has already read or written.
+    pub async fn get_many(&self, keys: impl IntoIterator<Item: Into<Bytes>>) -> Result<ManyValues, ClientError> {
+        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+        self.read(|options| self.client.get_many(keys.clone(), options), |read| read.token).await
     }
 
     /// Reads a range of keys. The read sees at least what the session has already read or written.

@@ -5,24 +5,20 @@
 //! position, and it has as many keys as were read. A scan with a limit depends only on the part of its range that it
 //! returned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use understudy_api::error::Reason;
-use understudy_types::{Backoff, DurabilityLevel, LeaseId, Position, SessionToken};
+use understudy_types::{DurabilityLevel, LeaseId, Position, SessionToken};
 
 use crate::client::{Client, Versioned};
 use crate::error::ClientError;
 use crate::kv::keys::{KeyInfo, Keys, after_key};
 use crate::kv::read::{ReadOptions, ReadPreference};
 use crate::kv::scan::Scan;
-use crate::kv::txn::{Compare, PutStep, Relation, Step, StepResult, Txn};
-use crate::transport::call::random_bytes;
-
-/// The pause after a conflict is a random part of the pause of this backoff.
-const BACKOFF: Backoff = Backoff::from_millis(2, 250);
+use crate::kv::txn::{Compare, IncrementStep, PutStep, Relation, Step, StepResult, Txn, gets_of};
 
 /// The options of [`Client::transact_with`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -30,6 +26,7 @@ const BACKOFF: Backoff = Backoff::from_millis(2, 250);
 pub struct TransactOptions {
     level: Option<DurabilityLevel>,
     deadline: Option<Duration>,
+    resolve_for: Option<Duration>,
     /// The first read sees at least this.
     token: Option<SessionToken>,
 }
@@ -52,6 +49,12 @@ impl TransactOptions {
     /// [`crate::Options::deadline`].
     pub fn deadline(self, deadline: Duration) -> Self {
         Self { deadline: Some(deadline), ..self }
+    }
+
+    /// If the outcome of a commit is unknown at its deadline, goes on asking for this time, so that the result of the
+    /// closure is not lost. The client repeats a commit for five minutes at most.
+    pub fn resolve_for(self, time: Duration) -> Self {
+        Self { resolve_for: Some(time), ..self }
     }
 }
 
@@ -80,6 +83,11 @@ pub struct Transaction {
     ranges_read: Vec<(Keys, u64)>,
     /// The new value of each key; `None` for a deleted one.
     written: BTreeMap<Bytes, Option<Bytes>>,
+    /// Only the commit knows their values.
+    incremented: BTreeSet<Bytes>,
+    deleted_ranges: Vec<Scan>,
+    /// The deletions of ranges, each after the earlier writes to its keys. They run before `steps`.
+    first_steps: Vec<Step>,
     steps: BTreeMap<Bytes, Vec<Step>>,
     required: Vec<Compare>,
 }
@@ -93,6 +101,9 @@ impl Transaction {
             keys_read: BTreeMap::new(),
             ranges_read: Vec::new(),
             written: BTreeMap::new(),
+            incremented: BTreeSet::new(),
+            deleted_ranges: Vec::new(),
+            first_steps: Vec::new(),
             steps: BTreeMap::new(),
             required: Vec::new(),
         }
@@ -101,10 +112,50 @@ impl Transaction {
     /// The value of `key`; `None` if it does not exist.
     pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
         let key = key.into();
-        if let Some(value) = self.written.get(&key) {
-            return Ok(value.clone());
+        if let Some(value) = self.own_value(&key)? {
+            return Ok(value);
         }
         Ok(self.read(key).await?.0.map(|found| found.value))
+    }
+
+    /// Like [`Transaction::get`] for each key, in one call.
+    pub async fn get_many(
+        &mut self,
+        keys: impl IntoIterator<Item: Into<Bytes>>,
+    ) -> Result<Vec<Option<Bytes>>, ClientError> {
+        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+        let mut unread = Vec::new();
+        for key in &keys {
+            if self.own_value(key)?.is_none() && !self.keys_read.contains_key(key) {
+                unread.push(key.clone());
+            }
+        }
+
+        if !unread.is_empty() {
+            let outcome = self.client.txn(gets_of(unread.clone()).read(self.read_options())).await?;
+            self.position = self.position.or(Some(outcome.position));
+            self.token = outcome.token;
+            for (key, result) in unread.into_iter().zip(&outcome.results) {
+                let item = result.items().first();
+                let found = item.map(|item| Versioned { value: item.value.clone(), version: item.version });
+                self.keys_read.insert(key, (found, item.and_then(|item| item.info)));
+            }
+        }
+
+        let mut values = Vec::with_capacity(keys.len());
+        for key in keys {
+            values.push(self.get(key).await?);
+        }
+        Ok(values)
+    }
+
+    /// What this run has made of `key`; `None` if it has not written it.
+    fn own_value(&self, key: &Bytes) -> Result<Option<Option<Bytes>>, ClientError> {
+        if self.incremented.contains(key) {
+            return Err(unknown_until_commit("a key that it has incremented"));
+        }
+        let is_deleted = || self.deleted_ranges.iter().any(|range| range.contains(key));
+        Ok(self.written.get(key).cloned().or_else(|| is_deleted().then_some(None)))
     }
 
     /// The TTL, the lease and the counts that `key` has before the writes of this run; `None` if it does not exist then.
@@ -125,6 +176,13 @@ impl Transaction {
     ///
     /// The primary walks the range again for the commit, while other commits wait. Keep it short, or set a limit.
     pub async fn scan(&mut self, scan: Scan) -> Result<Vec<(Bytes, Bytes)>, ClientError> {
+        if self.incremented.iter().any(|key| scan.contains(key)) {
+            return Err(unknown_until_commit("a range with a key that it has incremented"));
+        }
+        if self.deleted_ranges.iter().any(|range| range.overlaps(&scan)) {
+            return Err(unknown_until_commit("a range that overlaps one that it has deleted"));
+        }
+
         let written = || self.written.iter().filter(|(key, _)| scan.contains(key));
         let mut request = scan.clone().read(self.read_options());
         if scan.limit > 0 {
@@ -168,6 +226,7 @@ impl Transaction {
     /// A put with options, such as `Step::put(key, value).keep_expiry()`. For the previous value, use [`Transaction::get`].
     pub fn put_step(&mut self, put: PutStep) {
         if !put.0.keep_value {
+            self.incremented.remove(&put.0.key);
             self.written.insert(put.0.key.clone(), Some(put.0.value.clone()));
         }
         self.add_step(put.0.key.clone(), put.into());
@@ -175,14 +234,40 @@ impl Transaction {
 
     pub fn delete(&mut self, key: impl Into<Bytes>) {
         let key = key.into();
+        self.incremented.remove(&key);
         self.written.insert(key.clone(), None);
         self.add_step(key.clone(), Step::delete(key).into());
+    }
+
+    /// Deletes the keys that the range has at the commit, without reading them. This run cannot scan them afterwards.
+    pub fn delete_range(&mut self, keys: impl Into<Keys>) {
+        let keys = keys.into();
+        let range = keys.to_scan();
+        self.incremented.retain(|key| !range.contains(key));
+        self.written.retain(|key, _| !range.contains(key));
+
+        let earlier = self.steps.iter_mut().filter(|(key, _)| range.contains(key));
+        self.first_steps.extend(earlier.flat_map(|(_, steps)| std::mem::take(steps)));
+        self.first_steps.push(Step::delete_range(keys).into());
+        self.deleted_ranges.push(range);
+    }
+
+    /// Adds to the value that the key has at the commit, without reading it, so others that change the key cause no
+    /// conflict. This run cannot read the key afterwards.
+    pub fn increment(&mut self, key: impl Into<Bytes>, by: i64) {
+        self.increment_step(Step::increment(key, by));
+    }
+
+    /// An increment with options, such as `Step::increment(key, 1).ttl(ttl)`.
+    pub fn increment_step(&mut self, increment: IncrementStep) {
+        self.incremented.insert(increment.0.key.clone());
+        self.add_step(increment.0.key.clone(), increment.into());
     }
 
     /// A write replaces the one before it, unless one of the two depends on the earlier state of the key.
     fn add_step(&mut self, key: Bytes, step: Step) {
         let steps = self.steps.entry(key).or_default();
-        steps.pop_if(|last| !last.is_dependent_put() && !step.is_dependent_put());
+        steps.pop_if(|last| !last.is_dependent() && !step.is_dependent());
         steps.push(step);
     }
 
@@ -202,7 +287,7 @@ impl Transaction {
     /// Returns the position and the token of the transaction; `None` after a conflict.
     async fn commit(self, options: TransactOptions) -> Result<Option<(Position, Option<SessionToken>)>, ClientError> {
         let position = self.position.unwrap_or_default();
-        if self.steps.is_empty() && self.required.is_empty() {
+        if self.steps.is_empty() && self.first_steps.is_empty() && self.required.is_empty() {
             return Ok(Some((position, self.token)));
         }
         let mut txn = Txn::new();
@@ -220,7 +305,12 @@ impl Transaction {
             txn = txn.when(Compare::version(keys.clone(), Relation::LessOrEqual, position));
             txn = txn.when(Compare::key_count(keys, Relation::Equal, count));
         }
-        let outcome = self.client.txn(self.steps.into_values().flatten().fold(txn, Txn::then)).await?;
+        let txn = self.first_steps.into_iter().chain(self.steps.into_values().flatten()).fold(txn, Txn::then);
+        let repetition = options.resolve_for.map(|time| txn.clone().request_id(txn.id()).deadline(time));
+        let outcome = match (self.client.txn(txn).await, repetition) {
+            (Err(ClientError::Unknown { .. }), Some(repetition)) => self.client.txn(repetition).await?,
+            (outcome, _) => outcome?,
+        };
         if outcome.succeeded {
             return Ok(Some((outcome.position, outcome.token)));
         }
@@ -246,6 +336,10 @@ fn cut(entries: BTreeMap<Bytes, Bytes>, mut scan: Scan) -> (Vec<(Bytes, Bytes)>,
         None => {}
     }
     (entries, scan)
+}
+
+fn unknown_until_commit(what: &str) -> ClientError {
+    ClientError::invalid(format!("a transaction cannot read {what}; read before that write"))
 }
 
 fn not_committed(why: String) -> ClientError {
@@ -274,7 +368,7 @@ impl Client {
     /// # Errors
     /// The error of `body`, at once and with nothing written. [`ClientError::Aborted`] when there are conflicts until
     /// [`crate::Options::deadline`]. Otherwise as [`Client::txn`]; after [`ClientError::Unknown`], only a read tells
-    /// whether the commit was made.
+    /// whether the commit was made, so see [`TransactOptions::resolve_for`].
     pub async fn transact<T, E: From<ClientError>>(
         &self,
         // With `AsyncFnMut`, the compiler cannot prove that the future is `Send` if the closure borrows.
@@ -291,16 +385,18 @@ impl Client {
     ) -> Result<Transacted<T>, E> {
         let (began, deadline) = (Instant::now(), options.deadline.unwrap_or(self.options().deadline));
         let mut runs = 0_u32;
-        let mut backoff = BACKOFF;
         loop {
             runs = runs.saturating_add(1);
             let mut transaction = Transaction::new(self.clone(), options.token);
             let value = body.clone()(&mut transaction).await?;
             if let Some((position, token)) = transaction.commit(options).await? {
+                if runs > 1 {
+                    self.contention().ease();
+                }
                 return Ok(Transacted { value, position, token, runs });
             }
 
-            let pause = backoff.next_pause() * u32::from(u16::from_le_bytes(random_bytes())) / u32::from(u16::MAX);
+            let pause = self.contention().pause_after(runs);
             if began.elapsed() + pause >= deadline {
                 let why =
                     format!("others changed what the transaction read, in {runs} runs; read less, or allow more time");

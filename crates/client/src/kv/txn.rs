@@ -13,7 +13,8 @@ use understudy_api::v1::{self, put_step};
 use understudy_types::limits::{self, COMMIT_BYTES_MAX, TTL_MAX, TXN_DEPTH_MAX, TXN_STEPS_MAX, VALUE_BYTES_MAX};
 use understudy_types::{DurabilityLevel, RequestId};
 
-pub use self::calls::{Counted, Deleted};
+pub(crate) use self::calls::gets_of;
+pub use self::calls::{Counted, Deleted, ManyValues};
 pub use self::compare::{Compare, Relation};
 pub use self::outcome::{StepResult, TxnOutcome};
 pub use self::step::{DeleteRangeStep, DeleteStep, IncrementStep, PutStep, RangeStep, Step};

@@ -1,13 +1,13 @@
 //! Counts the bytes of answers, and grants them in the order of arrival.
 //!
-//! A reservation is granted while the pool is below its limit, whatever its size, so small answers cannot starve a large one.
-//! A connection that holds half of the limit is passed over, so one slow client delays nobody else.
+//! **An answer waits only for answers of its own class.** The classes are the small and the large ones of each [`Kind`], and each has
+//! a limit of its own. So a large answer never delays a small one, and a paused scan delays no other call.
 //!
-//! HTTP/2 takes pages of a scan before the client wants them. Pages therefore get only the lower half of both limits, and never
-//! wait for it: see [`Account::try_reserve_page`].
+//! A reservation is granted while its class is below the limit, whatever its size. A connection that holds half of the limit is
+//! passed over, so one slow client delays nobody else.
 //!
-//! Several clients that do not read can still fill the pool, and only the end of a connection takes back what HTTP/2 has
-//! buffered. While calls wait and such clients hold more than that half, they are therefore disconnected: the largest first, and
+//! Several clients that do not read can still fill a class, and only the end of a connection takes back what HTTP/2 has
+//! buffered. While calls wait and such clients hold more than half, they are therefore disconnected: the largest first, and
 //! only as many as necessary.
 
 use std::cmp::Reverse;
@@ -18,9 +18,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 use understudy_api::error::RpcError;
+
+use super::SMALL_BYTES_MAX;
+
+/// The memory for pages has room for those of so many paused scans.
+const PAUSED_SCANS: usize = 512;
+/// The pages that a standby fetches for its clients are smaller.
+const LARGE_PAGE_BYTES_MIN: usize = 512 << 10;
 
 /// A client that takes nothing for this long has stalled.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(3);
@@ -44,13 +51,33 @@ pub(super) enum Tier {
     Encoded,
     /// An answer that is read when it has its memory.
     Unread,
+    /// What can also be read later, or in parts. It never waits, and leaves half of the limit to the others.
+    Spare,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// The client waits for it.
+    Answer,
+    /// A part of a longer scan. The client may pause for an hour before it takes the page.
+    Page,
+}
+
+#[derive(Clone, Copy)]
+enum Class {
+    Small,
+    Large,
+    Page,
+    /// Has one large value.
+    LargePage,
 }
 
 type Address = Option<SocketAddr>;
 
 pub struct AnswerPool {
-    state: Mutex<State>,
-    call_waits: Notify,
+    /// By [`Class`].
+    classes: [Mutex<State>; 4],
+    page_bytes: usize,
 }
 
 #[derive(Default)]
@@ -58,7 +85,7 @@ struct State {
     bytes_max: usize,
     bytes: usize,
     holders: BTreeMap<Address, Holder>,
-    /// By tier, and by the id of the grant. The limits of requests and streams bound them.
+    /// By the tiers that wait, and by the id of the grant. The limits of requests and streams bound them.
     waiting: [BTreeMap<u64, Waiter>; 2],
     last_id: u64,
     is_supervised: bool,
@@ -82,8 +109,12 @@ struct Waiter {
 }
 
 impl AnswerPool {
+    /// `bytes_max` is the limit of large answers, from which those of the other classes follow.
     pub fn new(bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(State { bytes_max, ..State::default() }), call_waits: Notify::new() })
+        let for_pages = 2 * bytes_max;
+        let limits = [bytes_max / 2, bytes_max, for_pages, bytes_max];
+        let classes = limits.map(|bytes_max| Mutex::new(State { bytes_max, ..State::default() }));
+        Arc::new(Self { classes, page_bytes: for_pages / PAUSED_SCANS })
     }
 
     /// Accounts with the same `address` share the limit of one connection.
@@ -92,19 +123,29 @@ impl AnswerPool {
     }
 
     pub fn held_bytes(&self) -> usize {
-        self.lock().bytes
+        self.classes.iter().map(|state| state.lock().bytes).sum()
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+    fn class_of(&self, kind: Kind, bytes: usize) -> Class {
+        match kind {
+            Kind::Answer if bytes <= SMALL_BYTES_MAX => Class::Small,
+            Kind::Answer => Class::Large,
+            // Beside its keys and values, a page needs up to as much for its entries.
+            Kind::Page if bytes <= LARGE_PAGE_BYTES_MIN.max(2 * self.page_bytes) => Class::Page,
+            Kind::Page => Class::LargePage,
+        }
+    }
+
+    fn lock(&self, class: Class) -> MutexGuard<'_, State> {
+        self.classes[class as usize].lock()
     }
 
     /// Runs while calls wait.
-    async fn supervise(self: Arc<Self>) {
+    async fn supervise(self: Arc<Self>, class: Class) {
         loop {
             sleep(CHECK_INTERVAL).await;
             let stalled = {
-                let mut state = self.lock();
+                let mut state = self.lock(class);
                 if !state.has_waiters() {
                     state.is_supervised = false;
                     return;
@@ -123,22 +164,14 @@ impl State {
         match tier {
             Tier::Encoded => 2 * self.bytes_max,
             Tier::Unread => self.bytes_max,
+            Tier::Spare => self.bytes_max / 2,
         }
     }
 
     /// If this holds, no call of the tier waits that could be served, so a new one overtakes nobody.
     fn has_room(&self, tier: Tier, address: Address) -> bool {
-        self.room_below(self.limit(tier), address) > 0
-    }
-
-    fn room_for_pages(&self, address: Address) -> usize {
-        self.room_below(self.bytes_max / 2, address)
-    }
-
-    /// The bytes until the pool reaches `limit`, or the connection reaches half of it.
-    fn room_below(&self, limit: usize, address: Address) -> usize {
-        let own = self.holders.get(&address).map_or(0, |holder| holder.bytes);
-        limit.saturating_sub(self.bytes).min((limit / 2).saturating_sub(own))
+        let limit = self.limit(tier);
+        self.bytes < limit && self.holders.get(&address).map_or(0, |holder| holder.bytes) < limit / 2
     }
 
     fn has_waiters(&self) -> bool {
@@ -199,7 +232,7 @@ impl State {
         let mut stalled_bytes: usize = stalled.iter().map(|(_, holder, _)| holder.bytes).sum();
         let mut closing = Vec::new();
         for (address, holder, is_stuck) in stalled {
-            // Slow consumers of scans may hold half. The other half turns over without a disconnection.
+            // Slow clients may hold half. The other half turns over without a disconnection.
             let blocks_all = remaining >= self.bytes_max && stalled_bytes > self.bytes_max / 2;
             // The client may be waiting for one of its answers before it reads the others.
             let blocks_itself = is_stuck
@@ -239,78 +272,65 @@ pub struct Account {
 impl Account {
     /// For a message that is encoded already.
     pub fn try_hold(&self, bytes: usize) -> Result<Grant, RpcError> {
-        self.try_reserve(Tier::Encoded, bytes).ok_or_else(|| self.refusal())
+        self.try_reserve(Kind::Answer, Tier::Encoded, bytes).ok_or_else(|| self.refusal(Kind::Answer, bytes))
     }
 
     /// Like [`Self::try_hold`], but waits.
     pub async fn hold(self, bytes: usize) -> Grant {
-        self.reserve(Tier::Encoded, bytes).await
+        self.reserve(Kind::Answer, Tier::Encoded, bytes).await
     }
 
     /// Like [`Grant::send`], for a conversion of a message that had a grant.
     pub fn send_converted(&self, message: Bytes) -> Bytes {
-        let id = self.pool.lock().next_id();
-        self.grant(id, 0).send(message)
+        let class = self.pool.class_of(Kind::Answer, message.len());
+        let id = self.pool.lock(class).next_id();
+        self.grant(class, id, 0).send(message)
     }
 
-    pub(super) fn refusal(&self) -> RpcError {
-        let bytes_max = self.pool.lock().bytes_max;
+    /// The keys and values of a page of a scan. One entry may go beyond it.
+    pub(super) fn page_bytes(&self) -> usize {
+        self.pool.page_bytes
+    }
+
+    pub(super) fn refusal(&self, kind: Kind, bytes: usize) -> RpcError {
+        let bytes_max = self.pool.lock(self.pool.class_of(kind, bytes)).bytes_max;
         RpcError::node_busy("the read", bytes_max, "bytes of answers wait for their clients")
     }
 
-    pub(super) fn try_reserve(&self, tier: Tier, bytes: usize) -> Option<Grant> {
-        let mut state = self.pool.lock();
+    pub(super) fn try_reserve(&self, kind: Kind, tier: Tier, bytes: usize) -> Option<Grant> {
+        let class = self.pool.class_of(kind, bytes);
+        let mut state = self.pool.lock(class);
         if !state.has_room(tier, self.address) {
             return None;
         }
         state.add(self.address, bytes);
-        Some(self.grant(state.next_id(), bytes))
+        Some(self.grant(class, state.next_id(), bytes))
     }
 
-    pub(super) fn room_for_pages(&self) -> usize {
-        self.pool.lock().room_for_pages(self.address)
+    /// Whether an ordinary page could be read ahead.
+    pub(super) fn has_spare_page(&self) -> bool {
+        self.pool.lock(Class::Page).has_room(Tier::Spare, self.address)
     }
 
-    /// For a page that could be smaller, or be read later. After `None`, the caller takes only a smallest page at a time, like any
-    /// other read.
-    pub(super) fn try_reserve_page(&self, bytes: usize) -> Option<Grant> {
-        let mut state = self.pool.lock();
-        if state.room_for_pages(self.address) == 0 {
-            return None;
-        }
-        state.add(self.address, bytes);
-        Some(self.grant(state.next_id(), bytes))
+    fn grant(&self, class: Class, id: u64, bytes: usize) -> Grant {
+        Grant { account: self.clone(), class, id, bytes, watcher: None }
     }
 
-    /// Returns when any call of any connection waits for memory.
-    pub(super) async fn until_call_waits(&self) {
-        let notified = self.pool.call_waits.notified();
-        if !self.pool.lock().has_waiters() {
-            notified.await;
-        }
-    }
-
-    fn grant(&self, id: u64, bytes: usize) -> Grant {
-        Grant { account: self.clone(), id, bytes, watcher: None }
-    }
-
-    pub(super) async fn reserve(&self, tier: Tier, bytes: usize) -> Grant {
+    pub(super) async fn reserve(&self, kind: Kind, tier: Tier, bytes: usize) -> Grant {
+        let class = self.pool.class_of(kind, bytes);
         let (sender, granted) = oneshot::channel();
         let (id, was_supervised) = {
-            let mut state = self.pool.lock();
+            let mut state = self.pool.lock(class);
             let id = state.next_id();
             state.waiting[tier as usize].insert(id, Waiter { address: self.address, bytes, _granted: sender });
             state.serve(tier);
-            if state.has_waiters() {
-                self.pool.call_waits.notify_waiters();
-            }
             (id, std::mem::replace(&mut state.is_supervised, true))
         };
         // If the caller gives up, dropping this leaves the queue.
-        let grant = self.grant(id, bytes);
+        let grant = self.grant(class, id, bytes);
 
         if !was_supervised {
-            tokio::spawn(Arc::clone(&self.pool).supervise());
+            tokio::spawn(Arc::clone(&self.pool).supervise(class));
         }
         granted.await.ok();
         grant
@@ -320,6 +340,7 @@ impl Account {
 /// Reserved bytes. Dropping the grant returns them.
 pub struct Grant {
     account: Account,
+    class: Class,
     id: u64,
     bytes: usize,
     /// Tells a [`HeldPages`](super::HeldPages) that this grant still exists.
@@ -329,12 +350,6 @@ pub struct Grant {
 impl Grant {
     pub(super) fn bytes(&self) -> usize {
         self.bytes
-    }
-
-    /// Both grants must be of the same connection.
-    pub(super) fn merge(&mut self, mut other: Self) {
-        self.bytes += std::mem::take(&mut other.bytes);
-        self.watcher = self.watcher.take().or(other.watcher.take());
     }
 
     /// Counts `message` instead of the reserved bytes, until the result is dropped.
@@ -355,7 +370,7 @@ impl Grant {
     }
 
     fn resize(&mut self, bytes: usize) -> MutexGuard<'_, State> {
-        let mut state = self.account.pool.lock();
+        let mut state = self.account.pool.lock(self.class);
         if bytes != self.bytes {
             state.add(self.account.address, bytes);
             state.release(self.account.address, self.id, std::mem::replace(&mut self.bytes, bytes));
@@ -366,7 +381,7 @@ impl Grant {
 
 impl Drop for Grant {
     fn drop(&mut self) {
-        let mut state = self.account.pool.lock();
+        let mut state = self.account.pool.lock(self.class);
         let was_waiting = state.waiting.iter_mut().any(|waiting| waiting.remove(&self.id).is_some());
         if !was_waiting {
             state.release(self.account.address, self.id, self.bytes);

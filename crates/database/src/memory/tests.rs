@@ -58,18 +58,17 @@ async fn a_read_waits_without_its_answer_and_is_not_overtaken() {
 
     let answer = Arc::new(2 * LIMIT);
     let mut first = pin!(large.read(|| std::future::ready(Ok(Arc::clone(&answer))), |bytes| **bytes));
-    let mut second = pin!(small.wait_for(COUNTED_BYTES_MIN));
+    let mut second = pin!(small.wait_for(SMALL_BYTES_MAX + 1));
     assert!(poll!(&mut first).is_pending());
     assert!(poll!(&mut second).is_pending());
     assert_eq!(Arc::strong_count(&answer), 1);
-    assert!(reservation(&pool, 4).try_fit(COUNTED_BYTES_MIN - 1));
 
     drop(holder);
     assert!(poll!(&mut second).is_pending());
     first.await.unwrap();
     drop(large.take());
     second.await.unwrap();
-    assert_eq!(pool.held_bytes(), COUNTED_BYTES_MIN);
+    assert_eq!(pool.held_bytes(), SMALL_BYTES_MAX + 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,7 +130,7 @@ async fn other_traffic_does_not_excuse_an_unread_message_forever() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_that_hold_no_more_than_the_half_of_pages_are_not_disconnected() {
+async fn clients_that_hold_no_more_than_half_are_not_disconnected() {
     let pool = AnswerPool::new(LIMIT);
     let slow = [1, 2].map(|port| Client::holding(&pool, port, LIMIT / 4, 0));
     let busy = reservation(&pool, 3);
@@ -143,25 +142,40 @@ async fn clients_that_hold_no_more_than_the_half_of_pages_are_not_disconnected()
 }
 
 #[test]
-fn pages_shrink_and_leave_half_of_each_limit_to_other_reads() {
+fn large_answers_never_make_a_small_one_wait() {
     let pool = AnswerPool::new(LIMIT);
-    let fill = |port| {
-        let next_page = || {
-            let page = reservation(&pool, port);
-            let bytes = page.page_bytes()?;
-            assert!(page.try_fit_page(bytes));
-            Some((bytes, page))
-        };
-        Vec::from_iter(std::iter::from_fn(next_page))
+    let clients = [1, 2].map(|port| Client::holding(&pool, port, LIMIT, 0));
+    for port in [1, 3] {
+        let account = pool.account(Some(([127, 0, 0, 1], port).into()), None);
+        assert!(account.try_hold(SMALL_BYTES_MAX + 1).is_err());
+        assert!(account.try_hold(SMALL_BYTES_MAX).is_ok());
+        assert!(reservation(&pool, port).try_fit(SMALL_BYTES_MAX));
+    }
+    assert!(!clients.iter().any(|client| client.is_closed()));
+}
+
+#[test]
+fn an_answer_that_grows_moves_to_the_large_ones() {
+    let pool = AnswerPool::new(LIMIT);
+    let growing = reservation(&pool, 1);
+    assert!(growing.try_fit(SMALL_BYTES_MAX) && growing.try_fit(LIMIT));
+    assert_eq!(pool.held_bytes(), LIMIT);
+    assert!(reservation(&pool, 1).try_fit(SMALL_BYTES_MAX));
+    assert!(!reservation(&pool, 2).try_fit(LIMIT));
+}
+
+#[test]
+fn pages_of_any_size_leave_room_for_every_answer_and_large_pages_for_the_others() {
+    let pool = AnswerPool::new(LIMIT);
+    let fill = |bytes| {
+        let pages = (1..).map(|port| reservation(&pool, port).for_pages());
+        Vec::from_iter(pages.take_while(|page| page.try_fit(bytes)))
     };
 
-    let first = fill(1);
-    assert!(first.is_sorted_by_key(|(bytes, _)| std::cmp::Reverse(*bytes)));
-    assert_eq!([first[0].0, first[first.len() - 1].0], [LIMIT / 32, PAGE_BYTES_MIN]);
-    assert!(pool.held_bytes() < LIMIT / 4 + PAGE_BYTES_MIN);
-
-    let _others = [2, 3, 4].map(fill);
-    assert!(pool.held_bytes() < LIMIT / 2 + PAGE_BYTES_MIN);
-    assert!(!reservation(&pool, 5).try_fit_page(PAGE_BYTES_MIN));
-    assert!(reservation(&pool, 1).try_fit(LIMIT));
+    let _large = fill(4 << 20);
+    let ordinary = fill(reservation(&pool, 1).page_bytes());
+    assert_eq!(ordinary.len(), 512);
+    for bytes in [SMALL_BYTES_MAX, 4 << 20] {
+        assert!(reservation(&pool, 1).try_fit(bytes));
+    }
 }

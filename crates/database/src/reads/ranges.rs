@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use understudy_api::error::{Reason, RpcError};
-use understudy_engine::{Engine, Hold, Item, ItemPage, ReadError};
+use understudy_engine::{Engine, Hold, Item, ItemPage, Items, ReadError};
 use understudy_member::trace;
 use understudy_rules::access::{Caller, KeyUse};
 use understudy_rules::writes::Flow;
@@ -136,7 +136,7 @@ impl RangeRead<'_> {
     }
 
     /// The next keys, at most `entries_max`; `None` at the end.
-    pub async fn next_page(&mut self, entries_max: usize) -> Result<Option<Vec<Item>>, RpcError> {
+    pub async fn next_page(&mut self, entries_max: usize) -> Result<Option<Items>, RpcError> {
         let Some(mut scan) = self.rest.take() else { return Ok(None) };
         scan.limit.entries_max = entries_max.min(PAGE.entries_max);
         let ItemPage { entries, next } = self.read(&scan).await?;
@@ -210,12 +210,12 @@ impl RangeRead<'_> {
                 Values::Read => item,
                 Values::Omit => Item { value: Bytes::new(), ..item },
             });
-            ItemPage { entries: Vec::from_iter(found), next: None }
+            ItemPage { entries: found.map(Items::from).unwrap_or_default(), next: None }
         } else {
             let turn = Turn::of_keys(self.flow, scan.limit.entries_max as u64);
             self.read_page(turn, scan, Engine::scan_cached, Engine::scan).await?
         };
-        self.note_page(page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum(), page.next.is_some());
+        self.note_page(page.entries.data_bytes(), page.next.is_some());
         Ok(page)
     }
 
@@ -344,7 +344,7 @@ mod tests {
                 .unwrap();
             let mut value_bytes = Vec::new();
             while let Some(page) = read.next_page(1).await.unwrap() {
-                value_bytes.extend(page.iter().map(|item| item.value.len()));
+                value_bytes.extend(page.iter().map(|(item, _)| item.value.len()));
             }
             assert_eq!(value_bytes, [0, 0], "{order:?}");
         }

@@ -20,7 +20,7 @@ use futures::{FutureExt, Stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::RpcError;
-use understudy_engine::Item;
+use understudy_engine::Items;
 use understudy_member::trace;
 use understudy_rules::access::Caller;
 use understudy_rules::writes::Flow;
@@ -36,7 +36,7 @@ use super::threads::StoreThreads;
 use super::{Consistency, ReadPoint, Reads};
 use crate::Database;
 use crate::access::{Reader, keys_of};
-use crate::memory::{MemoryReservation, PAGE_BYTES_MIN};
+use crate::memory::MemoryReservation;
 
 const OPERATION: &str = "the scan";
 /// A scan with a higher limit gets a full first page from a thread. A node that forwards a scan takes only that page.
@@ -51,6 +51,8 @@ pub struct ScanRequest {
     pub values: Values,
     /// Also sends the pages that had only deleted keys, so that the caller can tell progress from a stall.
     pub sends_empty_pages: bool,
+    /// The caller takes only the first page, as a forwarding node does. So its size does not depend on the memory of this node.
+    pub needs_full_pages: bool,
     /// The client for which the scan takes turns at the threads of the store.
     pub flow: Flow,
     /// Gets the memory of each page when the caller takes that page.
@@ -67,7 +69,7 @@ impl From<KeyRange> for ScanRequest {
 /// A part of a scan. Only the first may be without entries, unless [`ScanRequest::sends_empty_pages`] is set.
 #[derive(Debug, Clone)]
 pub struct Page {
-    pub entries: Vec<Item>,
+    pub entries: Items,
     /// The same for all pages of a scan.
     pub position: Position,
     pub token: SessionToken,
@@ -90,7 +92,7 @@ impl Database {
         let point = self.reads.point(OPERATION, consistency, deadline).await?;
 
         let mut rest = Rest::from(request);
-        rest.needs_full_pages = rest.reservation.is_for_one_message();
+        rest.is_one_message = rest.reservation.is_for_one_message();
         let reader = Reader { guard: self.guard.clone(), caller: caller.clone() };
         Ok(self.scans.start(reader, point, rest, slot).await)
     }
@@ -151,11 +153,7 @@ impl Scans {
             return Ok(None);
         }
         let Some(quota) = rest.pace(reader).now_or_never() else { return Ok(None) };
-
-        // A page that is of the smallest size, or must be of the full size, is an answer like any other.
-        let page_bytes = rest.page_bytes();
-        let ordinary_bytes = if rest.needs_full_pages { usize::MAX } else { PAGE_BYTES_MIN };
-        rest.limit_next_page(page_bytes.unwrap_or(ordinary_bytes), quota.as_ref());
+        rest.limit_next_page(quota.as_ref());
 
         let may_be_short = matches!(rest.entries_left, 0..=CACHED_ENTRIES_MAX | u64::MAX);
         let cached = if may_be_short { point.engine.scan_cached(&rest.scan, point.position.lsn) } else { None };
@@ -174,10 +172,13 @@ impl Scans {
             }
         };
 
-        let fit = if page_bytes.is_some() { MemoryReservation::try_fit_page } else { MemoryReservation::try_fit };
-        if !fit(&rest.reservation, bytes_of(&page)) {
+        // The only page of a scan is an answer like any other.
+        let is_only_page = page.next.is_none() || page.entries.len() as u64 == rest.entries_left;
+        let memory = if is_only_page { rest.reservation.clone() } else { rest.memory_of_pages() };
+        if !memory.try_fit(bytes_of(&page)) {
             return Ok(None);
         }
+        memory.take().into_iter().for_each(|grant| rest.reservation.set(grant));
         Ok(rest.pass(page, point, quota.as_ref()))
     }
 }

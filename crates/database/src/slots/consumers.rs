@@ -177,6 +177,14 @@ impl SlotLock {
         (Hold { consumers: self.consumers.clone(), name, timeline: self.timeline, number }, ended)
     }
 
+    pub fn release(&self, consumer: &ConsumerId) {
+        let mut state = self.consumers.lock(self.timeline);
+        if state.streams.get(&self.name).is_some_and(|stream| stream.consumer == *consumer) {
+            state.streams.remove(&self.name);
+            state.used.insert(self.name.clone(), Instant::now());
+        }
+    }
+
     /// Removes all that is known of the slot, and returns its stream.
     pub fn forget(&self) -> Option<OpenStream> {
         let mut state = self.consumers.lock(self.timeline);

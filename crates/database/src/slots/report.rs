@@ -9,6 +9,7 @@ use understudy_rules::retention::SlotStatus;
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::{Position, ReplicationName, TimelineId, WatchExt};
 
+use super::rights::Rights;
 use super::{Consumers, Usage, why_lost};
 use crate::Database;
 use crate::access::{RequestTarget, keys_of};
@@ -46,18 +47,22 @@ impl Database {
         &self.slots.consumers
     }
 
-    /// Also returns the newest position. Only a caller who may read all keys gets the keys of the slots.
+    /// Also returns the newest position. An ordinary user gets only its own slots. A monitor gets their keys only if it may read all.
     pub async fn list_slots(
         &self,
         caller: &Caller,
         deadline: Instant,
     ) -> Result<(Vec<SlotReport>, Position), RpcError> {
         const OPERATION: &str = "the list of slots";
-        self.guard.admit(caller, OPERATION, Need::Catalog, RequestTarget::Primary, 0)?;
+        let allows = |need: Need<'_>| check(self.view().access(), caller, need).is_ok();
+        let rights = if allows(Need::Catalog) { Rights::Replication } else { Rights::of(&self.view(), caller) };
+        let need = if rights.owner().is_some() { Need::User } else { Need::Catalog };
+        self.guard.admit(caller, OPERATION, need, RequestTarget::Primary, 0)?;
         let primary = self.confirmed_primary(OPERATION, None, None, deadline).await?;
         let mut reports = reports(&primary.engine, primary.timeline, &self.slots.consumers);
-        let allows = |need: Need<'_>| check(self.view().access(), caller, need).is_ok();
-        if !allows(Need::Replication) && !allows(Need::Keys(&[keys_of(&KeyRange::default())])) {
+        if let Some(owner) = rights.owner() {
+            reports.retain(|report| report.slot.owner.as_ref() == Some(owner));
+        } else if !allows(Need::Replication) && !allows(Need::Keys(&[keys_of(&KeyRange::default())])) {
             reports
                 .iter_mut()
                 .filter_map(|report| report.slot.keys.as_mut())

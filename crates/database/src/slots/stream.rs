@@ -20,6 +20,7 @@ use understudy_store::KeySet;
 use understudy_types::{Lsn, Position, ReplicationName, SystemId, TimelineId, WatchExt};
 
 use super::consumers::Hold;
+use super::rights::{Rights, key_uses};
 use super::{ConsumerId, Primary, SlotAddress, bytes_of, never_written, usable_slot};
 use crate::Database;
 use crate::access::{Reader, RequestTarget};
@@ -81,16 +82,20 @@ impl Database {
         after: Option<Position>,
         deadline: Instant,
     ) -> Result<SlotStream, RpcError> {
-        self.guard.admit(caller, OPERATION, Need::Replication, RequestTarget::Primary, 0)?;
+        let rights = Rights::of(&self.view(), caller);
+        self.guard.admit(caller, OPERATION, rights.need(), RequestTarget::Primary, 0)?;
         let Primary { engine, timeline, .. } =
             self.confirmed_primary(OPERATION, address.cluster, after, deadline).await?;
         let name = &address.name;
         let turn = self.slots.consumers.turn(OPERATION, name, timeline, deadline).await?;
+        rights.check_owner(&self.guard, caller, OPERATION, &engine, name)?;
         turn.check_free_for(Some(&consumer))?;
         // This writes nothing. It waits for the commits of earlier calls that gave up their turn at their deadline.
         let stay = SlotAction::Advance { position: Position::default(), is_lazy: true };
         self.change_slot(OPERATION, name, stay, None, deadline).await?;
+        rights.check_owner(&self.guard, caller, OPERATION, &engine, name)?;
         let slot = usable_slot(&engine, name)?;
+        rights.check_keys(&self.guard, caller, OPERATION, &slot)?;
         let position = after.unwrap_or(slot.confirmed);
         if position.lsn < slot.confirmed.lsn {
             return Err(too_old(name, position, slot.confirmed.lsn));
@@ -101,6 +106,7 @@ impl Database {
             name: name.clone(),
             keys: slot.keys.clone().map(Arc::new),
             subscriber: slot.subscriber,
+            rights,
             reader: Reader { guard: self.guard.clone(), caller: caller.clone() },
             view: self.slots.parts.view.clone(),
             condition: self.slots.condition.clone(),
@@ -144,6 +150,7 @@ struct Source {
     /// `None` for a physical slot.
     keys: Option<Arc<KeySet>>,
     subscriber: Option<SystemId>,
+    rights: Rights,
     reader: Reader,
     view: watch::Receiver<Arc<NodeView>>,
     condition: Condition,
@@ -160,7 +167,7 @@ impl Source {
         let error = tokio::select! {
             biased;
             () = output.messages.closed() => return,
-            error = until_denied(self.view.clone(), &self.reader.caller, OPERATION, Need::Replication) => error,
+            error = self.until_denied() => error,
             error = self.condition.until_stopped(&self.engine) => error,
             error = ended => error.unwrap_or_else(|_| RpcError::not_ready(OPERATION, "it has taken the slot back")),
             error = self.until_unusable() => error,
@@ -170,6 +177,12 @@ impl Source {
         // The slot is free before the consumer learns of the end.
         drop((self, hold));
         output.end(error);
+    }
+
+    async fn until_denied(&self) -> RpcError {
+        let keys = key_uses(self.keys.as_deref());
+        let need = if self.rights.owner().is_some() { Need::Keys(&keys) } else { Need::Replication };
+        until_denied(self.view.clone(), &self.reader.caller, OPERATION, need).await
     }
 
     async fn until_unusable(&self) -> RpcError {

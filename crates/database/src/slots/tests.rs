@@ -1,3 +1,4 @@
+mod owned;
 mod stream;
 
 use std::net::Ipv4Addr;

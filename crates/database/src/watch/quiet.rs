@@ -69,7 +69,7 @@ impl Database {
             }
 
             while let Some(page) = read.next_page(usize::MAX).await? {
-                if (may_lack_keys && page.is_empty()) || page.iter().any(|item| item.version.lsn > after) {
+                if (may_lack_keys && page.is_empty()) || page.iter().any(|(item, _)| item.version.lsn > after) {
                     return Ok(false);
                 }
             }

@@ -146,6 +146,22 @@ async fn a_watch_gets_each_change_of_its_keys_once_and_progress_for_the_others()
 }
 
 #[tokio::test]
+async fn a_quiet_watch_sends_changes_at_once_and_progress_only_after_its_time() {
+    const QUIET: Duration = Duration::from_secs(60);
+    let node = primary().await;
+    let mut watch = open(&database(&node), everything(None)).await.with_progress_after(QUIET);
+    assert!(matches!(watch.next().await.unwrap()[..], [Event::Progress(_)]));
+    let written = node.put("a", "1").await;
+    node.make_safe().await;
+    assert_eq!(positions_until(&mut watch, written).await, [written]);
+
+    tokio::time::pause();
+    let began = Instant::now();
+    assert!(matches!(watch.next().await.unwrap()[..], [Event::Progress(position)] if position >= written));
+    assert!(began.elapsed() >= QUIET);
+}
+
+#[tokio::test]
 async fn a_watcher_that_falls_behind_the_kept_pages_reads_the_wal_and_rejoins() {
     let node = primary().await;
     let mut database = database(&node);

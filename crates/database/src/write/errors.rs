@@ -133,7 +133,7 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> RpcError {
         Refusal::NameInUse { kind, name } => RpcError::name_in_use(kind, name),
         Refusal::UnknownSlot(name) => RpcError::unknown_slot(name),
         Refusal::SlotLost { name, why } => slot_lost(name, *why),
-        Refusal::TooManySlots(limit) => {
+        Refusal::TooManySlots(limit) | Refusal::TooManyOwnedSlots(limit) => {
             let message = format!("not created: {refusal}; raise that setting, or drop a slot that nobody needs");
             RpcError::new(Reason::LimitExceeded, message).with("limit", limit)
         }

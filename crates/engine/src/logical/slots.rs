@@ -15,9 +15,10 @@ pub const SLOT_STEP_BYTES: u64 = 1 << 20;
 
 const LOGICAL: u8 = 1;
 const TEMPORARY: u8 = 2;
+const OWNED: u8 = 4;
 
 /// Stored as `cluster (8) | subscriber or 0 (8) | position, or zeros for that of this version | flags: 1 logical,
-/// 2 temporary (1) | lost: 0 no, 1 WAL removed, 2 idle (1) | ranges`.
+/// 2 temporary, 4 owned (1) | lost: 0 no, 1 WAL removed, 2 idle (1) | if it is owned, the user | ranges`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Slot {
     /// `None` for a physical slot.
@@ -30,6 +31,15 @@ pub struct Slot {
     pub lost: Option<LossReason>,
     /// It was never advanced. A subscriber may then still be making its first copy.
     pub is_new: bool,
+    /// `None` if only the role `replication` may use it.
+    pub owner: Option<SlotOwner>,
+}
+
+/// As in an [`Author`](crate::Author).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SlotOwner {
+    pub user: String,
+    pub user_id: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +71,8 @@ pub enum SlotAction {
         why: LossReason,
     },
     Drop,
+    /// Like `Drop`, but refuses the slot of anybody else.
+    DropOwn(SlotOwner),
 }
 
 impl Slot {
@@ -69,12 +81,16 @@ impl Slot {
         out.put_u64_le(cluster.get());
         out.put_u64_le(self.subscriber.map_or(0, SystemId::get));
         tables::put_position(&mut out, self.confirmed);
-        out.put_u8(self.keys.as_ref().map_or(0, |_| LOGICAL) | if self.is_temporary { TEMPORARY } else { 0 });
+        let flags = [(self.keys.is_some(), LOGICAL), (self.is_temporary, TEMPORARY), (self.owner.is_some(), OWNED)];
+        out.put_u8(flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).sum());
         out.put_u8(match self.lost {
             None => 0,
             Some(LossReason::WalRemoved | LossReason::Restored) => 1,
             Some(LossReason::IdleTimeout) => 2,
         });
+        if let Some(owner) = &self.owner {
+            tables::put_user(&mut out, &owner.user, owner.user_id);
+        }
         tables::put_ranges(&mut out, self.keys.iter().flat_map(KeySet::iter));
         out.into()
     }
@@ -98,8 +114,10 @@ impl Slot {
             2 => Some(LossReason::IdleTimeout),
             _ => return None,
         };
+        let user = if flags & OWNED == 0 { None } else { Some(tables::take_user(&mut stored)?) };
+        let owner = user.map(|(user, user_id)| SlotOwner { user, user_id });
         let keys = Some(tables::take_key_set(stored)?).filter(|_| flags & LOGICAL != 0);
-        Some(Self { keys, is_temporary: flags & TEMPORARY != 0, subscriber, confirmed, lost, is_new })
+        Some(Self { keys, is_temporary: flags & TEMPORARY != 0, subscriber, confirmed, lost, is_new, owner })
     }
 }
 
@@ -114,6 +132,7 @@ pub(crate) fn run(
     let key = tables::named_key(SLOTS, name);
     // The read makes the answer wait for a pending change of the slot.
     let found = overlay.get(Space::System, &key, Values::Omit)?.and(catalog.slots.get(name));
+    let owned = || catalog.slots.values().filter(|slot| slot.owner.is_some()).count();
     let changed = match (action, found) {
         (SlotAction::Create { .. }, Some(_)) => {
             return Err(Refusal::NameInUse { kind: "slot", name: name.clone() }.into());
@@ -121,10 +140,14 @@ pub(crate) fn run(
         (SlotAction::Create { slots_max, .. }, None) if catalog.slots.len() >= *slots_max => {
             return Err(Refusal::TooManySlots(*slots_max).into());
         }
+        // The other half is for subscriptions and operators.
+        (SlotAction::Create { slot, slots_max }, None) if slot.owner.is_some() && owned() >= slots_max / 2 => {
+            return Err(Refusal::TooManyOwnedSlots(slots_max / 2).into());
+        }
         (SlotAction::Create { slot, .. }, None) | (SlotAction::Replace(slot), Some(_)) => {
             Some(Slot { confirmed: Position::default(), lost: None, ..slot.clone() })
         }
-        (SlotAction::Advance { .. } | SlotAction::Drop | SlotAction::Replace(_), None) => {
+        (SlotAction::Advance { .. } | SlotAction::Drop | SlotAction::DropOwn(_) | SlotAction::Replace(_), None) => {
             return Err(Refusal::UnknownSlot(name.clone()).into());
         }
         (SlotAction::Advance { .. }, Some(&Slot { lost: Some(why), .. })) => {
@@ -141,7 +164,10 @@ pub(crate) fn run(
             Some(Slot { lost: Some(why), ..slot.clone() })
         }
         (SlotAction::Lose { .. }, _) => return Ok(()),
-        (SlotAction::Drop, Some(_)) => None,
+        (SlotAction::DropOwn(owner), Some(slot)) if slot.owner.as_ref() != Some(owner) => {
+            return Err(Refusal::NotOwner { what: format!("slot {name}") }.into());
+        }
+        (SlotAction::Drop | SlotAction::DropOwn(_), Some(_)) => None,
     };
     overlay.set_system(key, changed.map(|slot| slot.encode(catalog.cluster)));
     Ok(())

@@ -4,7 +4,7 @@
 //! out, because each node removes them at its own time.
 
 use bytes::Bytes;
-use understudy_store::{KeyRange, PageLimit, Scan, ScanEntry, Space};
+use understudy_store::{EntryRef, KeyRange, PageLimit, Scan, Space};
 use understudy_types::Lsn;
 
 use crate::engine::Engine;
@@ -38,12 +38,12 @@ impl Engine {
         let mut buffer = Vec::new();
         while scan.pages_read < reads_max && page.bytes < reads_max * READ.bytes_max as u64 {
             let read = self.read_snapshot(at, |snapshot| Ok(snapshot.scan_uncached(&scan)?))?;
-            for entry in read.entries {
-                let digest = digest(&entry, &mut buffer);
+            for entry in read.entries.iter() {
+                let digest = digest(entry, &mut buffer);
                 page.sum ^= digest;
                 page.keys += 1;
                 page.bytes += (entry.key.len() + entry.value.len()) as u64;
-                page.digests.extend(list.then_some((entry.key, digest)));
+                page.digests.extend(list.then(|| (Bytes::copy_from_slice(entry.key), digest)));
             }
 
             let Some(next) = read.next else { return Ok(page) };
@@ -54,8 +54,7 @@ impl Engine {
 }
 
 /// Members with different binaries compare these digests, so the hashed bytes must never change.
-fn digest(entry: &ScanEntry, buffer: &mut Vec<u8>) -> u128 {
-    let ScanEntry { key, value, version, meta } = entry;
+fn digest(EntryRef { key, value, version, meta }: EntryRef<'_>, buffer: &mut Vec<u8>) -> u128 {
     buffer.clear();
     buffer.extend_from_slice(&(key.len() as u64).to_le_bytes());
     buffer.extend_from_slice(key);
@@ -78,9 +77,9 @@ mod tests {
     fn the_hashed_bytes_are_fixed_and_include_the_version_and_the_metadata() {
         let version = Position::new(TimelineId::new(2), Lsn::new(3));
         let meta = KeyMeta { expiry: Expiry::At(4), ..KeyMeta::default() };
-        let entry = ScanEntry { key: "k".into(), value: "v".into(), version, meta };
+        let entry = EntryRef { key: b"k", value: b"v", version, meta: &meta };
 
         let expected = blake3::hash(b"\x01\0\0\0\0\0\0\0k\x02\0\0\0\x03\0\0\0\0\0\0\0\x02\x04\0\0\0\0\0\0\0v");
-        assert_eq!(digest(&entry, &mut vec![9]).to_le_bytes(), expected.as_bytes()[..16]);
+        assert_eq!(digest(entry, &mut vec![9]).to_le_bytes(), expected.as_bytes()[..16]);
     }
 }

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use understudy_store::{
-    KeyRange, Order, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue,
+    Entries, KeyRange, Order, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue,
 };
 use understudy_types::Lsn;
 use understudy_types::limits::{KEY_BYTES_MAX, TXN_RESULT_BYTES_MAX};
@@ -58,7 +58,7 @@ impl Snapshot for Remembering<'_> {
         }
 
         let mut rest = scan.range.start.clone()..scan.range.end.clone().unwrap_or(END);
-        let mut entries = Vec::new();
+        let mut entries = Entries::default();
         let mut bytes = 0;
         let is_full = |count, bytes| count > 0 && (count >= scan.limit.entries_max || bytes >= scan.limit.bytes_max);
         while !rest.is_empty() {
@@ -80,7 +80,7 @@ impl Snapshot for Remembering<'_> {
                     return Ok(ScanPage { entries, next: Some(entry.key.clone()) });
                 }
                 bytes += entry.key.len() + entry.value.len();
-                entries.push(entry.clone());
+                entries.push(entry.borrowed());
             }
             match scan.order {
                 Order::Ascending => rest.start = part.end,
@@ -165,7 +165,7 @@ mod tests {
 
         fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
             let mut keys = self.is_visible.range::<[u8], _>(scan.range.bounds());
-            let mut entries = Vec::new();
+            let mut entries = Entries::default();
             let mut hidden = 0;
             while let Some((key, is_visible)) =
                 if scan.order == Order::Ascending { keys.next() } else { keys.next_back() }
@@ -177,7 +177,9 @@ mod tests {
                 hidden += usize::from(!is_visible);
                 let found =
                     VersionedValue { value: key.clone(), version: Position::default(), meta: KeyMeta::default() };
-                entries.extend(is_visible.then(|| ScanEntry::new(key.clone(), found)));
+                if *is_visible {
+                    entries.push(ScanEntry::new(key.clone(), found).borrowed());
+                }
             }
             Ok(ScanPage { entries, next: None })
         }

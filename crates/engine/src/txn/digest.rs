@@ -77,12 +77,14 @@ impl Digest {
         match action {
             SlotAction::Create { slot, .. } => {
                 let subscriber = slot.subscriber.unwrap_or_default().get();
-                slot.keys.iter().fold(self.add(50, &[], &[slot.is_temporary.into(), subscriber]), Self::key_set)
+                let head = self.add(50, &[], &[slot.is_temporary.into(), subscriber]);
+                let head = slot.owner.iter().fold(head, |head, it| head.add(55, &[it.user.as_bytes()], &[it.user_id]));
+                slot.keys.iter().fold(head, Self::key_set)
             }
             SlotAction::Advance { position, .. } => self.add(51, &[], &[position.lsn.get()]),
             SlotAction::Lose { .. } => self.add(52, &[], &[]),
             SlotAction::Replace(_) => self.add(54, &[], &[]),
-            SlotAction::Drop => self.add(53, &[], &[]),
+            SlotAction::Drop | SlotAction::DropOwn(_) => self.add(53, &[], &[]),
         }
     }
 

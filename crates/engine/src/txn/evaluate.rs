@@ -74,10 +74,19 @@ fn number(value: &[u8]) -> Option<i64> {
 
 /// What a reader sees of an entry.
 pub(crate) fn item(overlay: &mut TxnOverlay<'_>, entry: ScanEntry) -> Result<Item, OverlayError> {
-    let ScanEntry { key, value, version, meta } = entry;
-    // Stamps are only for replication, and a transaction's own writes have none yet.
-    let meta = KeyMeta { stamp: Stamp::default(), ..meta };
-    let left_ms = match meta.expiry {
+    let ttl = ttl_of(overlay, entry.meta.expiry)?;
+    Ok(Item::new(entry, ttl))
+}
+
+impl Item {
+    pub(crate) fn new(ScanEntry { key, value, version, meta }: ScanEntry, ttl: Option<Duration>) -> Self {
+        // Stamps are only for replication, and a transaction's own writes have none yet.
+        Self { key, value, version, meta: KeyMeta { stamp: Stamp::default(), ..meta }, ttl }
+    }
+}
+
+pub(crate) fn ttl_of(overlay: &mut TxnOverlay<'_>, expiry: Expiry) -> Result<Option<Duration>, OverlayError> {
+    let left_ms = match expiry {
         Expiry::Never => None,
         Expiry::At(deadline_ms) => Some(deadline_ms.saturating_sub(overlay.clock_ms()?)),
         Expiry::Lease(id) => match leases::read(overlay, id)? {
@@ -85,7 +94,7 @@ pub(crate) fn item(overlay: &mut TxnOverlay<'_>, entry: ScanEntry) -> Result<Ite
             None => Some(0),
         },
     };
-    Ok(Item { key, value, version, meta, ttl: left_ms.map(|ms| Duration::from_millis(ms.max(1))) })
+    Ok(left_ms.map(|ms| Duration::from_millis(ms.max(1))))
 }
 
 impl<'a, 'd> Evaluation<'a, 'd> {

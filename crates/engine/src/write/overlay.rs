@@ -1,12 +1,13 @@
 //! A commit in the making. It reads three layers, the first of which that knows a key decides: its own writes, the
 //! pending commits, and a snapshot of the store. A reader outside the sequencer uses an overlay without pending commits.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use understudy_store::{
-    KeyRange, Order, PageLimit, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values, VersionedValue,
+    Entries, EntryRef, KeyRange, Order, PageLimit, Scan, ScanEntry, ScanPage, Snapshot, Space, StoreError, Values,
+    VersionedValue,
 };
 use understudy_types::limits::LimitError;
 use understudy_types::{Lsn, Position};
@@ -229,10 +230,11 @@ impl<'a> TxnOverlay<'a> {
             layer(order, own.map(|(key, write)| (key, &write.after, Lsn::INVALID))),
             layer(order, pending.map(|(key, pending)| (key, &pending.entry, pending.lsn))),
         ];
-        let precedes = |one: &Bytes, other: &Bytes| if order == Order::Ascending { one < other } else { one > other };
+        let precedes = |one: &[u8], other: &[u8]| if order == Order::Ascending { one < other } else { one > other };
         let limit = PageLimit { entries_max: expected.min(PAGE.entries_max), ..PAGE };
         let mut scan = Scan { space, order, values, ..Scan::new(range.clone(), limit) };
-        let (mut stored, mut unread) = (VecDeque::<ScanEntry>::new(), None);
+        let (mut stored, mut unread) = (Entries::default(), None);
+        let mut taken = 0;
         let mut needs_page = true;
         loop {
             if needs_page {
@@ -245,29 +247,32 @@ impl<'a> TxnOverlay<'a> {
                 self.pages_left = pages_left;
                 unread.into_iter().for_each(|next| scan.continue_at(next));
                 let page = self.store.scan(&scan)?;
-                (stored, unread, scan.limit) = (page.entries.into(), page.next, PAGE);
+                (stored, taken, unread, scan.limit) = (page.entries, 0, page.next, PAGE);
             }
+            let front = stored.get(taken);
             let heads = layers.iter_mut().filter_map(|layer| layer.peek().map(|(key, ..)| *key));
             let overlaid = heads.reduce(|first, key| if precedes(key, first) { key } else { first });
-            let is_next = |key: &&Bytes| match (stored.front(), &unread) {
-                (Some(first), _) => !precedes(&first.key, key),
+            let is_next = |key: &&Bytes| match (front, &unread) {
+                (Some(first), _) => !precedes(first.key, key),
                 (None, Some(unread)) => precedes(key, unread),
                 (None, None) => true,
             };
             needs_page = false;
             let found = if let Some(key) = overlaid.filter(is_next) {
-                if stored.front().is_some_and(|first| first.key == *key) {
-                    stored.pop_front();
+                if front.is_some_and(|first| first.key == *key) {
+                    taken += 1;
                 }
                 let [own, pending] = layers.each_mut().map(|layer| layer.next_if(|(head, ..)| *head == key));
                 let (_, found, lsn) = own.or(pending).expect("the key is the head of a layer");
                 self.basis = self.basis.max(lsn);
                 found.clone().map(|found| entry(key, found))
-            } else if stored.is_empty() && unread.is_none() {
+            } else if front.is_none() && unread.is_none() {
                 return Ok(None);
             } else {
-                needs_page = stored.is_empty();
-                stored.pop_front()
+                needs_page = front.is_none();
+                taken += 1;
+                // A result or a write may keep one entry of many.
+                front.map(EntryRef::copied)
             };
             if found.is_some_and(|found| visitor(found).is_break()) {
                 return Ok(None);

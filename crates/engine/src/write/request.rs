@@ -247,6 +247,8 @@ pub enum Refusal {
     SlotLost { name: ReplicationName, why: LossReason },
     #[error("max_replication_slots is {0}")]
     TooManySlots(usize),
+    #[error("users without the role replication have their {0} slots, which is half of max_replication_slots")]
+    TooManyOwnedSlots(usize),
     #[error("there is no subscription {0}")]
     UnknownSubscription(ReplicationName),
     #[error("the limit is {SUBSCRIPTIONS_MAX} subscriptions")]

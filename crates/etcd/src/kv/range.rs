@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use tonic::Status;
-use understudy_database::memory::{MemoryReservation, PAGE_BYTES_MIN};
+use understudy_database::memory::{MemoryReservation, SMALL_BYTES_MAX};
 use understudy_database::reads::ranges::RangeRead;
 use understudy_etcd_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use understudy_etcd_api::etcdserverpb::{RangeRequest, RangeResponse};
@@ -41,8 +41,8 @@ impl Backend {
         answers.pop().ok_or_else(super::wrong_result)
     }
 
-    /// Like [`Self::range`], but only sorting limits the size. A range also counts as large if it finds no room in the memory for
-    /// pages, and could be sent in smaller ones.
+    /// Like [`Self::range`], but only sorting limits the size. A range also counts as large if it finds no spare memory, and could be
+    /// sent in pages.
     pub(super) async fn range_of_any_size(&self, call: &Call, request: &RangeRequest) -> Result<Answer, Status> {
         let mut selection = Selection::new(request);
         if !selection.is_by_key() || request.range_end.is_empty() {
@@ -55,8 +55,8 @@ impl Backend {
         let mut read = self.begin_read(call, &point, request)?;
         while selection.read_page(&mut read, &point).await? {
             let is_whole = selection.wanted() == 0 || read.is_at_end();
-            let is_divisible = !is_whole || (selection.kvs.len() > 1 && selection.bytes > PAGE_BYTES_MIN);
-            let fit = if is_divisible { MemoryReservation::try_fit_page } else { MemoryReservation::try_fit };
+            let is_divisible = !is_whole || (selection.kvs.len() > 1 && selection.bytes > SMALL_BYTES_MAX);
+            let fit = if is_divisible { MemoryReservation::try_fit_spare } else { MemoryReservation::try_fit };
             if (is_whole || selection.bytes <= WHOLE_BYTES_MAX) && fit(&call.reservation, selection.bytes) {
                 continue;
             }

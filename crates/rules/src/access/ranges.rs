@@ -37,6 +37,16 @@ impl fmt::Display for Range {
     }
 }
 
+/// The prefixes of which a range consists, if its bounds differ only in the last byte. The grants for `a1` and `a2` are one range.
+pub(super) fn prefixes_between(start: &[u8], end: &[u8]) -> Vec<Vec<u8>> {
+    match (start.split_last(), end.split_last()) {
+        (Some((first, stem)), Some((after, other))) if stem == other => {
+            (*first..*after).map(|last| [stem, &[last]].concat()).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
 /// A key for a message: escaped, and truncated if it is long.
 pub(super) fn quoted(key: &[u8]) -> String {
     format!("\"{}\"", shown(&key[..key.len().min(128)].escape_ascii().to_string()))

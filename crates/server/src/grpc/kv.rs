@@ -16,7 +16,9 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Request, Response, Status};
 use understudy_api::error::{Reason, RpcError};
+use understudy_api::scan::EncodedEntries;
 use understudy_api::{convert, v1};
+use understudy_database::forward::Forwarding;
 use understudy_database::reads::Consistency;
 use understudy_database::reads::GetAnswer;
 use understudy_database::reads::scan::{Page, ScanRequest};
@@ -32,7 +34,7 @@ use understudy_wal::Op;
 
 use super::data::{DataService, LINEARIZABLE, forwarding_of_read, write_request};
 use super::forward::{kv_client, scan, wire};
-use super::txn::{self, entry_to_wire, info_to_wire, keys_range};
+use super::txn::{self, info_to_wire, keys_range};
 use super::watch;
 
 /// The smallest `max_staleness` that a read may ask for.
@@ -161,8 +163,12 @@ pub(super) fn found_to_wire(answer: GetAnswer) -> v1::GetResponse {
 }
 
 fn page_to_wire(page: Page, order: Order) -> v1::ScanResponse {
+    let mut entries = EncodedEntries::with_capacity(page.entries.len(), page.entries.data_bytes());
+    for (entry, ttl) in page.entries.iter() {
+        entries.push(entry.key, entry.value, Some(&entry.version.into()), Some(&info_to_wire(*entry.meta, ttl)));
+    }
     v1::ScanResponse {
-        entries: page.entries.into_iter().map(entry_to_wire).collect(),
+        entries,
         reverse: order == Order::Descending,
         read_position: Some(page.position.into()),
         token: convert::token_bytes(page.token),
@@ -310,6 +316,7 @@ impl DataService {
             order,
             values: txn::values(request.keys_only),
             sends_empty_pages,
+            needs_full_pages: call.forwarding == Forwarding::Never,
             flow: call.flow,
             reservation: call.reservation.clone(),
         };

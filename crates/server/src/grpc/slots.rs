@@ -110,6 +110,7 @@ pub(crate) fn slot_to_wire(SlotReport { name, slot, status, usage }: SlotReport,
         invalidation_reason: invalidation_reason.into(),
         subscriber: slot.subscriber.map(|id| id.to_string()).unwrap_or_default(),
         idle: idle.map(convert::duration_message),
+        owner: slot.owner.map(|owner| owner.user).unwrap_or_default(),
     }
 }
 
@@ -238,6 +239,16 @@ impl v1::slots_server::Slots for SlotsService {
             Ok(message)
         });
         Ok(Response::new(messages.boxed()))
+    }
+
+    async fn release_slot(
+        &self,
+        request: Request<v1::ReleaseSlotRequest>,
+    ) -> Result<Response<v1::ReleaseSlotResponse>, Status> {
+        let call = Call::of(&request)?;
+        let v1::ReleaseSlotRequest { name, consumer } = request.get_ref();
+        self.database.release_slot(&call.caller, &slot_name(name)?, &consumer.parse()?, call.read_deadline()).await?;
+        Ok(Response::new(v1::ReleaseSlotResponse {}))
     }
 
     async fn copy_slot(&self, request: Request<v1::CopySlotRequest>) -> Result<Response<v1::CopySlotResponse>, Status> {

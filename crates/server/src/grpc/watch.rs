@@ -5,6 +5,7 @@ mod route;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures::stream::{BoxStream, try_unfold};
 use futures::{Stream, StreamExt};
@@ -21,11 +22,18 @@ use understudy_wal::Op;
 use super::txn::{entry_to_wire, info_to_wire, keys_range};
 pub(super) use route::handler;
 
+/// The seconds between two messages of progress, for a client that has another sign of life from this node.
+const PROGRESS_HEADER: &str = "understudy-watch-progress";
+
 pub(super) async fn watch(
     database: &Arc<Database>,
     request: Request<v1::WatchRequest>,
 ) -> Result<Response<WatchStream>, Status> {
     let call = Call::of(&request)?;
+    let seconds = request.metadata().get(PROGRESS_HEADER).map(|text| text.to_str().ok()?.parse::<u16>().ok());
+    let invalid = || RpcError::invalid_argument(format!("{PROGRESS_HEADER} must be a number of seconds up to 65535"));
+    let progress_interval = Duration::from_secs(seconds.unwrap_or(Some(0)).ok_or_else(invalid)?.into());
+
     let request = request.into_inner();
     let request = WatchRequest {
         ranges: request.keys.into_iter().map(|keys| keys_range(Some(keys))).collect::<Result<_, _>>()?,
@@ -33,6 +41,7 @@ pub(super) async fn watch(
         with_previous: request.return_previous,
     };
     let watch = database.watch(&call.caller, request, call.read_deadline()).await?.within(call.reservation);
+    let watch = watch.with_progress_after(progress_interval);
     let batches = try_unfold(watch, |mut watch| async move { Ok(Some((watch.next().await?, watch))) });
     Ok(Response::new(WatchStream { batches: batches.boxed(), batch: Vec::new().into_iter() }))
 }

@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 use rocksdb::{DB, DBRawIteratorWithThreadMode};
 use understudy_types::{Lsn, Position};
 
-use crate::api::{Scan, ScanEntry, ScanPage, Space, StoreError, Values};
-use crate::key;
+use crate::api::{Scan, ScanPage, Space, StoreError, Values};
 use crate::rocks::encoding::{StoredValue, Version, decode_value};
 use crate::rocks::tuning::{
     LONG_READ_AHEAD_BYTES, LONG_READ_RENEWAL, LONG_READS_PARKED_MAX, PAGE_KEYS_MAX, SEQUENTIAL_SKIPS_MAX,
 };
 use crate::rocks::{RocksStore, options};
+use crate::{Entries, EntryRef, key};
 
 /// An encoded key and its stored value.
 type Entry<'a> = (&'a [u8], &'a [u8]);
@@ -135,7 +135,7 @@ pub(super) fn page(store: &RocksStore, scan: &Scan, at: Lsn) -> Result<ScanPage,
 }
 
 fn fill(store: &RocksStore, read: &mut LongRead<'_>, scan: &Scan, at: Lsn) -> Result<ScanPage, StoreError> {
-    let mut entries = Vec::new();
+    let mut entries = Entries::default();
     let mut target = Vec::new();
     let mut bytes = 0;
     let mut steps = 0;
@@ -157,12 +157,10 @@ fn fill(store: &RocksStore, read: &mut LongRead<'_>, scan: &Scan, at: Lsn) -> Re
             key::move_after(&mut target);
             let decoded = decode_value(stored).ok_or_else(|| store.corrupt("a value"))?;
             if let StoredValue::Put { timeline, meta, value } = decoded {
-                entries.push(ScanEntry {
-                    key: key.into_owned().into(),
-                    value: if scan.values == Values::Read { Bytes::copy_from_slice(value) } else { Bytes::new() },
-                    version: Position::new(timeline, lsn),
-                    meta: meta.written_at(lsn),
-                });
+                let value = if scan.values == Values::Read { value } else { &[] };
+                let version = Position::new(timeline, lsn);
+                let entry = EntryRef { key: &key, value, version, meta: &meta.written_at(lsn) };
+                entries.push_one_of(scan.limit.entries_max, entry);
             }
         }
         read.skip_to(&target);
@@ -212,7 +210,7 @@ mod tests {
             assert_eq!(parked(), 1);
         }
         for _ in 0..2 * LONG_READS_PARKED_MAX {
-            assert_eq!(page(&store, &scan, Lsn::new(10)).unwrap().entries[0].key, "0500");
+            assert_eq!(page(&store, &scan, Lsn::new(10)).unwrap().entries.get(0).unwrap().key, b"0500");
         }
         assert_eq!(parked(), LONG_READS_PARKED_MAX);
 
@@ -230,7 +228,7 @@ mod tests {
 
         write_all_keys(&store, 20);
         for at in [20, 10].map(Lsn::new) {
-            assert_eq!(page(&store, &scan, at).unwrap().entries[0].version.lsn, at);
+            assert_eq!(page(&store, &scan, at).unwrap().entries.get(0).unwrap().version.lsn, at);
         }
     }
 

@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use understudy_types::{Lsn, Position};
 
-use crate::api::{Order, Scan, ScanEntry, ScanPage, Space, StoreError, Values};
-use crate::key;
+use crate::api::{Order, Scan, ScanPage, Space, StoreError, Values};
 use crate::rocks::RocksStore;
 use crate::rocks::cache::bloom::Bits;
 use crate::rocks::cache::iterators::ReadMode;
@@ -19,9 +18,10 @@ use crate::rocks::cursor::Cursor;
 use crate::rocks::encoding::{StoredValue, Version, decode_value};
 use crate::rocks::snapshot::RocksSnapshot;
 use crate::rocks::tuning::{
-    CACHED_DELETIONS_MAX, CACHED_PAGE_KEYS_MAX, ITERATOR_COST_KEYS, LOOKUP_COST_KEYS, PAGE_BUFFER_BYTES_MAX,
-    PAGE_BUFFER_ENTRIES_MAX, PAGE_KEYS_MAX, SHORT_SCAN_ENTRIES_MAX,
+    CACHED_DELETIONS_MAX, CACHED_PAGE_KEYS_MAX, ITERATOR_COST_KEYS, LOOKUP_COST_KEYS, PAGE_KEYS_MAX,
+    SHORT_SCAN_ENTRIES_MAX,
 };
+use crate::{EntryRef, key};
 
 pub(super) fn read(store: &RocksStore, scan: &Scan, at: Lsn, mode: ReadMode) -> Result<ScanPage, StoreError> {
     let end = match (&scan.range.end, scan.space) {
@@ -34,7 +34,7 @@ pub(super) fn read(store: &RocksStore, scan: &Scan, at: Lsn, mode: ReadMode) -> 
     let start = bits_of(if *from == key::END { &[] } else { from });
 
     let keys_left = if mode == ReadMode::CacheOnly { CACHED_PAGE_KEYS_MAX } else { PAGE_KEYS_MAX };
-    let builder = Builder { store, scan, page: ScanPage::default(), buffer: BytesMut::new(), bytes: 0, keys_left };
+    let builder = Builder { store, scan, page: ScanPage::default(), bytes: 0, keys_left };
     let order = scan.order;
     Reader { store, at, mode, order, start, rest, deleted_later: BTreeSet::new(), deleted_until: at, builder }.read()
 }
@@ -112,7 +112,7 @@ impl Reader<'_> {
     fn read_span(&mut self, span: &Span) -> Result<Option<Range<Bytes>>, StoreError> {
         let Self { store, at, mode, order, .. } = *self;
         let part = (&span.range.start).max(&self.rest.start).clone()..(&span.range.end).min(&self.rest.end).clone();
-        let mut entries = in_order(span.entries_in(&part).iter(), order).peekable();
+        let mut entries = in_order(span.entries_in(&part), order).peekable();
         let mut deleted = in_order(self.deleted_later.range::<Bytes, _>(&part.start..&part.end), order).peekable();
 
         let wanted = self.builder.entries_left().saturating_add(1);
@@ -135,9 +135,9 @@ impl Reader<'_> {
             if let Some(entry) = entry
                 && let Some(version) = entry.version_at(at)
             {
-                self.builder.add(version, Some(&entry.bytes))?;
+                self.builder.add(version)?;
             } else {
-                snapshot.look_up(prefix.to_vec(), |version| self.builder.add(version, None))?;
+                snapshot.look_up(prefix.to_vec(), |version| self.builder.add(version))?;
             }
         }
         Ok(Some(part))
@@ -156,7 +156,7 @@ impl Reader<'_> {
         let mut cursor = Cursor::new(store, &gap, order, at, mode, filler);
         while !self.builder.is_full() && cursor.advance()? && self.builder.begin_key(cursor.prefix())? {
             if let Some(version) = cursor.version()? {
-                self.builder.add(version, None)?;
+                self.builder.add(version)?;
             }
         }
         cursor.finish();
@@ -169,7 +169,6 @@ struct Builder<'a> {
     store: &'a RocksStore,
     scan: &'a Scan,
     page: ScanPage,
-    buffer: BytesMut,
     bytes: usize,
     /// Those without a value count, too.
     keys_left: usize,
@@ -197,8 +196,7 @@ impl Builder<'_> {
         Ok(!self.is_full())
     }
 
-    /// A version that lies in `owner` is shared instead of copied.
-    fn add(&mut self, version: Version<'_>, owner: Option<&Bytes>) -> Result<(), StoreError> {
+    fn add(&mut self, version: Version<'_>) -> Result<(), StoreError> {
         let Self { store, scan, .. } = *self;
         let stored = decode_value(version.stored).ok_or_else(|| store.corrupt("a value"))?;
         let StoredValue::Put { timeline, meta, value } = stored else { return Ok(()) };
@@ -206,45 +204,19 @@ impl Builder<'_> {
 
         // An omitted value was read all the same.
         self.bytes += key.len() + if scan.values == Values::Read { value.len() } else { version.stored.len() };
-        let entries_left = self.entries_left();
-        if self.page.entries.is_empty() {
-            self.page.entries.reserve(entries_left.min(PAGE_BUFFER_ENTRIES_MAX));
-        } else if entries_left == 0 || self.bytes > scan.limit.bytes_max {
+        if !self.page.entries.is_empty() && (self.entries_left() == 0 || self.bytes > scan.limit.bytes_max) {
             self.page.next = Some(key.into_owned().into());
             return Ok(());
         }
 
-        let (key, value) = match (scan.values, owner, &key) {
-            (Values::Read, Some(owner), Cow::Borrowed(key)) => (owner.slice_ref(key), owner.slice_ref(value)),
-            (Values::Read, ..) => copy_entry(&mut self.buffer, &key, value, entries_left),
-            (Values::Omit, ..) => copy_entry(&mut self.buffer, &key, &[], entries_left),
-        };
-        let meta = meta.written_at(version.lsn);
-        self.page.entries.push(ScanEntry { key, value, version: Position::new(timeline, version.lsn), meta });
+        let value = if scan.values == Values::Read { value } else { &[] };
+        let meta = &meta.written_at(version.lsn);
+        let entry = EntryRef { key: &key, value, version: Position::new(timeline, version.lsn), meta };
+        self.page.entries.push_one_of(scan.limit.entries_max, entry);
         Ok(())
     }
 }
 
 fn decode_key<'k>(store: &RocksStore, space: Space, prefix: &'k [u8]) -> Result<Cow<'k, [u8]>, StoreError> {
     key::decode_prefix_in(space, prefix).ok_or_else(|| store.corrupt("a key"))
-}
-
-/// Small entries share `buffer`. When it is full, the next one is sized for the rest of the page.
-fn copy_entry(buffer: &mut BytesMut, key: &[u8], value: &[u8], entries_left: usize) -> (Bytes, Bytes) {
-    let bytes = key.len() + value.len();
-    // A large entry would leave much of a buffer unused, and its key would keep its value alive.
-    if bytes > PAGE_BUFFER_BYTES_MAX / 8 {
-        return (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-    }
-
-    if buffer.capacity() < bytes {
-        let expected_bytes = bytes * entries_left.clamp(1, PAGE_BUFFER_ENTRIES_MAX);
-        *buffer = BytesMut::with_capacity(expected_bytes.min(PAGE_BUFFER_BYTES_MAX));
-    }
-    buffer.extend_from_slice(key);
-    buffer.extend_from_slice(value);
-
-    let mut entry = buffer.split().freeze();
-    let key = entry.split_to(key.len());
-    (key, entry)
 }

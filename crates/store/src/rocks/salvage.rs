@@ -10,7 +10,8 @@ use understudy_types::Position;
 
 use super::encoding::{StoredValue, Version, decode_value};
 use super::{RocksConfig, RocksStore, damage, options};
-use crate::api::{KeyRange, ScanEntry, StoreError};
+use crate::ScanEntry;
+use crate::api::{KeyRange, StoreError};
 use crate::key;
 
 const PAGE_BYTES_MAX: usize = 1 << 20;

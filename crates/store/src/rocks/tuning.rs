@@ -217,9 +217,6 @@ pub(super) const PAGE_KEYS_MAX: usize = 4_096;
 pub(super) const CACHED_PAGE_KEYS_MAX: usize = 512;
 /// Such a page does not use a span if it would have to sort more later deletions than these.
 pub(super) const CACHED_DELETIONS_MAX: usize = 2_048;
-/// Entries of a page share buffers, within these limits. One entry keeps its whole buffer alive.
-pub(super) const PAGE_BUFFER_BYTES_MAX: usize = 8 << 10;
-pub(super) const PAGE_BUFFER_ENTRIES_MAX: usize = 64;
 /// An iterator gives up after this many of RocksDB's own tombstones in a row.
 pub(super) const SKIPPABLE_INTERNAL_KEYS_MAX: u64 = 128;
 

@@ -51,7 +51,7 @@ fn run_job(store: &RocksStore, queue: &Scan, job: u64, name: u64) {
     // Another worker is some jobs behind.
     let behind = store.snapshot(Lsn::new(now.get() - 20)).scan(queue).unwrap();
     assert_eq!(behind.entries.len(), 1);
-    write(store, queue.space, vec![delete(&page.entries[0].key)]);
+    write(store, queue.space, vec![delete(page.entries.get(0).unwrap().key)]);
 }
 
 #[test]

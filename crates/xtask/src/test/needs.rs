@@ -11,7 +11,7 @@ use super::is_ci;
 use super::listing::Needs;
 use crate::cargo::{ETCD_CLIENT, Profile};
 use crate::docker::Docker;
-use crate::prerequisites::{self, NO_MICROMAMBA, dotnet, etcd, program, user_id};
+use crate::prerequisites::{self, NO_MICROMAMBA, dotnet, etcd, go, program, user_id};
 use crate::{image, kubernetes, npm, package, python, releases};
 
 /// The needs that take long to install, and do not depend on the build.
@@ -89,6 +89,7 @@ impl Provider {
 
             "Azurite" => self.pass("UNDERSTUDY_AZURITE", prerequisites::azurite()?),
             "Chromium" => self.pass("UNDERSTUDY_CHROMIUM", npm::install_console()?),
+            "Go" => self.pass("UNDERSTUDY_GO", go::build_example()?),
             "Helm" => self.pass("UNDERSTUDY_HELM", conda(kubernetes::helm()?)?),
             "MinIO" => self.pass("UNDERSTUDY_MINIO", conda(prerequisites::minio()?)?),
             "Patroni" => self.pass("UNDERSTUDY_PATRONI", etcd::patroni()?),

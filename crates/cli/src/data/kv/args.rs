@@ -86,7 +86,7 @@ pub struct ScanArgs {
     /// Begin with the last key
     #[arg(long)]
     pub reverse: bool,
-    /// Print only the keys, one on each line
+    /// Print only the keys, one on each line; a key that is not printable needs --hex-key in a pipe
     #[arg(long)]
     pub keys_only: bool,
     /// Print only the number of keys

@@ -39,7 +39,7 @@ Examples:
 #[command(after_help = GRAMMAR)]
 pub struct TxnArgs {
     /// The compares and steps; write -- before them if a key or a value begins with -
-    #[arg(value_name = "WORD", required_unless_present = "file", allow_negative_numbers = true)]
+    #[arg(value_name = "WORD", required_unless_present = "file")]
     pub words: Vec<String>,
     /// Read the words from a JSON array in a file, or on standard input with -
     #[arg(long, value_name = "PATH", conflicts_with = "words")]
@@ -58,7 +58,7 @@ pub struct IncrArgs {
     /// The key of the counter; a missing key counts as 0
     pub key: String,
     /// What to add; may be negative
-    #[arg(default_value_t = 1, allow_negative_numbers = true)]
+    #[arg(default_value_t = 1)]
     pub by: i64,
     /// If this creates the key, delete it after this time
     #[arg(long, value_name = "DURATION")]

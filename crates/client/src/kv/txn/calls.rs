@@ -34,6 +34,16 @@ pub struct Counted {
     pub token: Option<SessionToken>,
 }
 
+/// The result of [`Client::get_many`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ManyValues {
+    /// One for each key, in the same order; `None` if the key does not exist.
+    pub values: Vec<Option<Bytes>>,
+    pub position: Position,
+    pub token: Option<SessionToken>,
+}
+
 /// The result of [`Client::delete_range`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -74,6 +84,20 @@ impl Client {
             true => self.write(delivery, send).await,
             false => self.read_within(delivery.deadline.unwrap_or(self.options().deadline), options, send).await,
         }
+    }
+
+    /// Reads up to 10,000 keys at one position, in one call.
+    ///
+    /// # Errors
+    /// As [`Client::read`].
+    pub async fn get_many(
+        &self,
+        keys: impl IntoIterator<Item: Into<Bytes>>,
+        options: ReadOptions,
+    ) -> Result<ManyValues, ClientError> {
+        let TxnOutcome { results, position, token, .. } = self.txn(gets_of(keys).read(options)).await?;
+        let values = results.iter().map(|result| result.items().first().map(|item| item.value.clone())).collect();
+        Ok(ManyValues { values, position, token })
     }
 
     /// Adds `by` to the decimal integer in `key`, exactly once, and returns the new value. A missing key counts as 0.
@@ -171,6 +195,10 @@ impl Client {
         }
         Ok(Counted { count, position: keys.position(), token: keys.token() })
     }
+}
+
+pub(crate) fn gets_of(keys: impl IntoIterator<Item: Into<Bytes>>) -> Txn {
+    keys.into_iter().map(Step::get).fold(Txn::new(), Txn::then)
 }
 
 /// The error of a call that needs the results of a transaction that has taken effect. All other errors would say that

@@ -55,9 +55,9 @@ impl Step {
         Self(Kind::Txn(txn.body))
     }
 
-    /// Whether this is a put whose effect depends on what the key had before.
-    pub(crate) fn is_dependent_put(&self) -> bool {
-        let Kind::Put(put) = &self.0 else { return false };
+    /// Whether this is a write whose effect depends on what the key had before.
+    pub(crate) fn is_dependent(&self) -> bool {
+        let Kind::Put(put) = &self.0 else { return matches!(self.0, Kind::Increment(_)) };
         put.must_exist || put.keep_value || put.expiry == Some(Expiry::KeepExpiry(true))
     }
 

@@ -49,6 +49,13 @@ impl Node {
 
 #[tonic::async_trait]
 impl leases_server::Leases for Node {
+    async fn keep_alive_many(
+        &self,
+        _: Request<v1::KeepAliveManyRequest>,
+    ) -> Result<Response<v1::KeepAliveManyResponse>, Status> {
+        Err(Status::unimplemented("as in 0.6.0"))
+    }
+
     async fn grant(&self, request: Request<v1::GrantLeaseRequest>) -> Result<Response<v1::GrantLeaseResponse>, Status> {
         let lease = u64::from_le_bytes(request.get_ref().request_id[8..].try_into().expect("8 bytes"));
         let grant = |leases: &mut BTreeMap<_, _>, lease| {

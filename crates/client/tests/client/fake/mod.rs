@@ -553,7 +553,7 @@ impl kv_server::Kv for Node {
             })
             .map(|entry| {
                 Ok(v1::ScanResponse {
-                    entries: vec![entry],
+                    entries: [entry].into_iter().collect(),
                     read_position: Some(position),
                     token: token_bytes(position),
                     reverse,

@@ -46,6 +46,13 @@ fn unsupported<T>() -> Result<T, Status> {
 
 #[tonic::async_trait]
 impl slots_server::Slots for Node {
+    async fn release_slot(
+        &self,
+        _: Request<v1::ReleaseSlotRequest>,
+    ) -> Result<Response<v1::ReleaseSlotResponse>, Status> {
+        Err(Status::unimplemented("as in 0.6.0"))
+    }
+
     type ConsumeStream = BoxStream<'static, Result<v1::ConsumeResponse, Status>>;
 
     async fn consume(&self, request: Request<v1::ConsumeRequest>) -> Result<Response<Self::ConsumeStream>, Status> {

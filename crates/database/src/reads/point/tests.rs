@@ -448,12 +448,13 @@ async fn a_scan_on_a_standby_continues_after_its_promotion() {
     standby.put("k5", "after").await;
     standby.make_safe().await;
 
-    let mut entries = std::mem::take(&mut found.entries);
+    let mut pages = vec![std::mem::take(&mut found.entries)];
     while let Some(next) = found.next {
         found = page(next);
-        entries.append(&mut found.entries);
+        pages.push(std::mem::take(&mut found.entries));
     }
+    let entries: Vec<_> = pages.iter().flat_map(|page| page.iter().map(|(entry, _)| entry)).collect();
     assert_eq!(entries.len(), 10);
-    assert!(entries.iter().all(|entry| entry.value == "before" && entry.version.timeline == TimelineId::FIRST));
+    assert!(entries.iter().all(|entry| entry.value == b"before" && entry.version.timeline == TimelineId::FIRST));
     assert!(standby.point(&session(visible), SHORT).await.is_ok(), "and so does the session");
 }

@@ -1,10 +1,7 @@
 //! The task that reads the pages of a scan after the first one.
 //!
-//! While its caller sends a page, the pager reads the next one ahead, if there are a spare thread and memory for pages. That page is
-//! only a cache: it is dropped when any call waits for memory, or when the scan becomes [idle](super::idle).
-//!
-//! Pages shrink as their memory runs out. When none is left, a scan still goes on: it gets a smallest page like any other read,
-//! but only after the client has taken all earlier ones.
+//! While its caller sends a page, the pager reads the next one ahead, if there are a spare thread and spare memory. That page is
+//! only a cache: it is dropped when the scan becomes [idle](super::idle). A paused scan therefore holds one page.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -21,7 +18,7 @@ use super::rest::{Rest, bytes_of};
 use super::{Page, Scans};
 use crate::access::Reader;
 use crate::activity::{Session, current_session};
-use crate::memory::{Grant, HeldPages, MemoryReservation, PAGE_BYTES_MIN};
+use crate::memory::{Grant, HeldPages, MemoryReservation};
 use crate::quotas::Quota;
 use crate::reads::ReadPoint;
 
@@ -46,7 +43,7 @@ impl LaterPages {
 
         next.map_ok(|(page, grant)| {
             if let Some(grant) = grant {
-                self.reservation.add(grant);
+                self.reservation.set(grant);
             }
             page
         })
@@ -82,7 +79,7 @@ pub(super) fn spawn(
     let held = HeldPages::default();
     held.add(&reservation);
 
-    let memory = reservation.another();
+    let memory = rest.memory_of_pages();
     let pager = Pager { scans, reader, point, rest, slot: Some(slot), memory, ahead: None, session: current_session() };
     let requested = Arc::clone(&request);
     tokio::spawn(async move {
@@ -125,12 +122,19 @@ impl Pager {
     ) -> Result<(), RpcError> {
         while !self.rest.is_at_end() {
             self.read_ahead().await?;
-            self.wait_for_caller(request.notified()).await?;
+            let is_one_message = self.rest.is_one_message;
+            self.wait_for_caller(async {
+                request.notified().await;
+                if !is_one_message {
+                    held.until_all_are_sent().await;
+                }
+            })
+            .await?;
 
             // A page that had only deleted keys may not be for the caller.
             while !self.rest.is_at_end() {
                 let quota = self.rest.pace(&self.reader).await;
-                let page = self.next_page(held, quota.as_ref()).await?;
+                let page = self.next_page(quota.as_ref()).await?;
                 if let Some(page) = self.rest.pass(page, &self.point, quota.as_ref()) {
                     held.add(&self.memory);
                     sender.send(Ok((page, self.memory.take()))).await.ok();
@@ -143,42 +147,27 @@ impl Pager {
 
     /// Reads the next page, if that delays nobody.
     async fn read_ahead(&mut self) -> Result<(), RpcError> {
-        if self.memory.until_call_waits().now_or_never().is_some() {
+        if !self.memory.has_spare_page() {
             return Ok(());
         }
-        let Some(bytes) = self.rest.page_bytes() else { return Ok(()) };
         let Some(quota) = self.rest.pace(&self.reader).now_or_never() else { return Ok(()) };
         let Some(thread) = self.scans.threads.take_spare(self.rest.flow) else { return Ok(()) };
 
-        self.rest.limit_next_page(bytes, quota.as_ref());
+        self.rest.limit_next_page(quota.as_ref());
         let page = self.rest.read_on(thread, &self.reader, &self.point).await?;
-        if self.memory.try_fit_page(bytes_of(&page)) {
+        if self.memory.try_fit_spare(bytes_of(&page)) {
             self.ahead = Some(page);
         }
         Ok(())
     }
 
     /// Returns the page that the caller has requested. Its memory is in `self.memory`.
-    async fn next_page(&mut self, held: &HeldPages, quota: Option<&Quota>) -> Result<ItemPage, RpcError> {
+    async fn next_page(&mut self, quota: Option<&Quota>) -> Result<ItemPage, RpcError> {
         if let Some(page) = self.ahead.take() {
             return Ok(page);
         }
 
-        if let Some(bytes) = self.rest.page_bytes() {
-            self.rest.limit_next_page(bytes, quota);
-            let page = self.rest.read(&self.scans.threads, &self.reader, &self.point).await?;
-            if self.memory.try_fit_page(bytes_of(&page)) {
-                return Ok(page);
-            }
-        }
-
-        if self.rest.needs_full_pages {
-            self.rest.limit_next_page(usize::MAX, quota);
-        } else {
-            // HTTP/2 requests pages before the client wants them, so the request alone does not prove that a client waits.
-            self.wait_for_caller(held.until_all_are_sent()).await?;
-            self.rest.limit_next_page(PAGE_BYTES_MIN, quota);
-        }
+        self.rest.limit_next_page(quota);
         self.memory.read(|| self.rest.read(&self.scans.threads, &self.reader, &self.point), bytes_of).await
     }
 
@@ -186,16 +175,14 @@ impl Pager {
     async fn wait_for_caller(&mut self, progress: impl Future<Output = ()>) -> Result<(), RpcError> {
         let mut progress = pin!(progress);
         let since = Instant::now();
-        loop {
-            tokio::select! {
-                biased;
-                () = &mut progress => return Ok(()),
-                () = self.memory.until_call_waits(), if self.ahead.is_some() => self.drop_ahead(),
-                () = sleep_until(since + IDLE_AFTER) => break,
-            }
+        tokio::select! {
+            biased;
+            () = &mut progress => return Ok(()),
+            () = sleep_until(since + IDLE_AFTER) => {}
         }
 
-        self.drop_ahead();
+        self.ahead = None;
+        drop(self.memory.take());
         let mut idle = tokio::select! {
             biased;
             () = &mut progress => return Ok(()),
@@ -215,10 +202,5 @@ impl Pager {
             error = idle.until_displaced() => return Err(error),
         }
         Ok(())
-    }
-
-    fn drop_ahead(&mut self) {
-        self.ahead = None;
-        drop(self.memory.take());
     }
 }

@@ -1,9 +1,9 @@
 //! What a scan has not read yet. Reading a page does not move it, so a page can be dropped and read again.
 
 use understudy_api::error::RpcError;
-use understudy_engine::{Hold, Item, ItemPage};
+use understudy_engine::{Hold, ItemPage};
 use understudy_rules::writes::Flow;
-use understudy_store::{PageLimit, Scan};
+use understudy_store::{Entries, PageLimit, Scan};
 
 use super::{OPERATION, Page, ScanRequest, conflict};
 use crate::access::Reader;
@@ -24,8 +24,9 @@ pub(crate) struct Rest {
     sends_empty_pages: bool,
     pub(super) flow: Flow,
     pub(super) reservation: MemoryReservation,
-    /// The scan fails if its entries need a second page, as in a pipeline. So its pages do not shrink.
-    pub(super) needs_full_pages: bool,
+    needs_full_pages: bool,
+    /// The scan fails if its entries need a second page, as in a pipeline. So it needs full pages too.
+    pub(super) is_one_message: bool,
     pub history: Option<Hold>,
     /// The largest page.
     pub page: PageLimit,
@@ -35,7 +36,8 @@ pub(crate) struct Rest {
 
 impl From<ScanRequest> for Rest {
     fn from(request: ScanRequest) -> Self {
-        let ScanRequest { range, entries_max, order, values, sends_empty_pages, flow, reservation } = request;
+        let ScanRequest { range, entries_max, order, values, sends_empty_pages, needs_full_pages, flow, reservation } =
+            request;
         Self {
             scan: Scan { order, values, ..Scan::new(range, PAGE) },
             entries_left: entries_max.unwrap_or(u64::MAX),
@@ -43,7 +45,8 @@ impl From<ScanRequest> for Rest {
             sends_empty_pages,
             flow,
             reservation,
-            needs_full_pages: false,
+            needs_full_pages,
+            is_one_message: false,
             history: None,
             page: PAGE,
             is_second_pass: false,
@@ -66,14 +69,16 @@ impl Rest {
         if self.is_second_pass { None } else { reader.pace().await }
     }
 
-    /// The size of a page within the memory for pages; `None` if the next page cannot use that memory.
-    pub(super) fn page_bytes(&self) -> Option<usize> {
-        if self.needs_full_pages { None } else { self.reservation.page_bytes() }
+    /// An empty reservation for a page that others follow or precede.
+    pub(super) fn memory_of_pages(&self) -> MemoryReservation {
+        if self.is_one_message { self.reservation.for_only_page() } else { self.reservation.for_pages() }
     }
 
-    pub(super) fn limit_next_page(&mut self, bytes_max: usize, quota: Option<&Quota>) {
+    pub(super) fn limit_next_page(&mut self, quota: Option<&Quota>) {
+        let is_full = self.needs_full_pages || self.is_one_message;
+        let bytes_max = if is_full { usize::MAX } else { self.reservation.page_bytes() };
         // An entry needs memory beside its key and value, which matters if these are short.
-        let entries_max = self.page.entries_max.min(bytes_max / size_of::<Item>());
+        let entries_max = self.page.entries_max.min(bytes_max / Entries::OVERHEAD_BYTES);
         // Small pages keep the pauses of a user with a limit short, which the client would take for a stalled node.
         self.scan.limit = PageLimit {
             entries_max: usize::try_from(self.entries_left).unwrap_or(usize::MAX).min(entries_max),
@@ -110,7 +115,7 @@ impl Rest {
     /// Moves beyond a page that was read, and charges it. Returns it if the caller is to get it.
     pub(super) fn pass(&mut self, page: ItemPage, point: &ReadPoint, quota: Option<&Quota>) -> Option<Page> {
         if let Some(quota) = quota {
-            quota.charge(page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum());
+            quota.charge(page.entries.data_bytes());
         }
 
         self.entries_left -= page.entries.len() as u64;
@@ -126,5 +131,5 @@ impl Rest {
 
 /// The memory that a page needs.
 pub(super) fn bytes_of(page: &ItemPage) -> usize {
-    page.entries.iter().map(|entry| size_of::<Item>() + entry.key.len() + entry.value.len()).sum()
+    page.entries.memory_bytes()
 }

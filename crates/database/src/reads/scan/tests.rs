@@ -3,7 +3,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, poll};
 use understudy_api::error::Reason;
-use understudy_engine::ItemPage;
+use understudy_engine::{ItemPage, Items};
 use understudy_rules::resources::disk::DiskSpace;
 use understudy_rules::state::MemberKind;
 use understudy_store::{RocksConfig, RocksStore};
@@ -13,7 +13,7 @@ use understudy_types::SystemId;
 use super::idle::{IDLE_MAX, IDLE_MIN};
 use super::*;
 use crate::access::Guard;
-use crate::memory::{AnswerPool, Grant};
+use crate::memory::{AnswerPool, Grant, SMALL_BYTES_MAX};
 use crate::reads::fixture::Node;
 
 const KEYS: usize = 20;
@@ -187,47 +187,57 @@ async fn a_nearly_full_disk_of_a_member_with_data_ends_a_scan_after_an_idle_minu
 }
 
 #[tokio::test]
-async fn a_page_that_was_read_ahead_goes_when_a_call_waits_and_is_read_again() {
-    const LIMIT: usize = 64 << 20;
+async fn a_scan_gets_its_next_page_only_when_the_last_one_is_sent() {
     let (node, scans) = (node_with_data().await, scans());
-    let pool = AnswerPool::new(LIMIT);
-    let mut scan = Counted::begin(&node, &scans, reservation(&pool, 1)).await;
-    let taken = scan.next().await.unwrap().0.len();
-    until("the next page is read ahead", async || pool.held_bytes() > 0).await;
-
-    let other = reservation(&pool, 2);
-    assert!(other.try_fit(LIMIT - 1));
-    reservation(&pool, 3).wait_for(VALUE_BYTES).await.unwrap();
-    assert_eq!(scans.idle.count(), 0, "the page went before the scan was idle");
-
-    drop(other);
-    scan.expect_rest(taken).await;
-}
-
-#[tokio::test]
-async fn without_memory_for_pages_a_scan_gets_one_small_page_at_a_time() {
-    const LIMIT: usize = 64 << 20;
-    let (node, scans) = (node_with_data().await, scans());
-    let pool = AnswerPool::new(LIMIT);
-    let other = reservation(&pool, 2);
-    assert!(other.try_fit(LIMIT / 2));
+    let pool = AnswerPool::new(64 << 20);
     tokio::time::pause();
 
     let mut scan = Counted::begin(&node, &scans, reservation(&pool, 1)).await;
+    let mut taken = 0;
     for _ in 0..2 {
         let (keys, unsent) = scan.next().await.unwrap();
-        assert_eq!(keys.len(), 1);
+        taken += keys.len();
         assert!(poll!(scan.pages.next()).is_pending());
         until_idle(&scans, 1).await;
         assert!(poll!(scan.pages.next()).is_pending());
         drop(unsent);
     }
-    scan.expect_rest(2).await;
+    scan.expect_rest(taken).await;
+}
 
-    // The answer in a pipeline is one page, whose size the client relies on.
-    let mut rest = Rest::from(ScanRequest { reservation: reservation(&pool, 1), ..ScanRequest::default() });
-    rest.needs_full_pages = true;
-    assert!(begin_with(&node, &scans, rest).await.next().await.unwrap().unwrap().entries.len() > 1);
+#[tokio::test]
+async fn forty_paused_scans_make_no_other_answer_wait_or_shrink() {
+    let node = node_with_data().await;
+    let scans = Scans::new(StoreThreads::new(2), SCANS_MAX);
+    let pool = AnswerPool::new(64 << 20);
+    let mut paused = Vec::new();
+    for port in 0..40 {
+        let mut scan = Counted::begin(&node, &scans, reservation(&pool, port % 2)).await;
+        let unsent = scan.next().await.unwrap();
+        assert_eq!(unsent.0.len(), 2);
+        assert!(poll!(scan.pages.next()).is_pending());
+        paused.push((scan, unsent));
+    }
+
+    for bytes in [SMALL_BYTES_MAX, 4 << 20] {
+        assert!(reservation(&pool, 1).try_fit(bytes));
+    }
+    let mut scan = Counted::begin(&node, &scans, reservation(&pool, 1)).await;
+    for _ in 0..KEYS / 2 {
+        assert_eq!(scan.next().await.unwrap().0.len(), 2);
+    }
+}
+
+#[tokio::test]
+async fn the_page_of_a_pipelined_or_forwarded_scan_is_full_with_any_memory() {
+    let (node, scans) = (node_with_data().await, scans());
+    let pool = AnswerPool::new(8 << 20);
+    for (needs_full_pages, is_one_message, entries) in [(false, false, 1), (true, false, 2), (false, true, 2)] {
+        let reservation = reservation(&pool, 1);
+        let mut rest = Rest::from(ScanRequest { needs_full_pages, reservation, ..ScanRequest::default() });
+        rest.is_one_message = is_one_message;
+        assert_eq!(begin_with(&node, &scans, rest).await.next().await.unwrap().unwrap().entries.len(), entries);
+    }
 }
 
 #[tokio::test]
@@ -357,7 +367,7 @@ async fn later_pages_of_deleted_keys_are_sent_only_on_request() {
     for sends_empty_pages in [false, true] {
         let mut rest = Rest::from(ScanRequest { sends_empty_pages, ..ScanRequest::default() });
         let sent = ["a", "b"].map(|next| {
-            let page = ItemPage { entries: Vec::new(), next: Some(next.into()) };
+            let page = ItemPage { entries: Items::default(), next: Some(next.into()) };
             rest.pass(page, &point, None).is_some()
         });
         assert_eq!(sent, [true, sends_empty_pages]);

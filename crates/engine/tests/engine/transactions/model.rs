@@ -236,7 +236,10 @@ async fn check(rounds: Vec<(Vec<Txn>, bool)>) {
             }
         }
         let everything = Scan::new(KeyRange::default(), PageLimit { entries_max: 99, bytes_max: 9_999 });
-        assert_eq!(engine.scan(&everything, rig.visible()).unwrap().entries, model.range(&KeyRange::default()));
+        assert_eq!(
+            Vec::from_iter(engine.scan(&everything, rig.visible()).unwrap().entries),
+            model.range(&KeyRange::default())
+        );
         if fails_over {
             rig.fail_over();
         }

@@ -2,18 +2,21 @@
 //!
 //! Each page is a scan of its own at the primary, and all after the first read at the position of the first. A stream that
 //! stayed open for a slow client would fill the connection that all reads of this node share. In this way a scan also
-//! outlasts a failover.
+//! outlasts a failover. Like any scan, it holds one page at a time.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
+use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1::{self, ScanRequest, ScanResponse};
 use understudy_database::READ_DEADLINE;
 use understudy_database::forward::{RequestKind, Target};
+use understudy_database::memory::HeldPages;
 use understudy_front::call::Call;
 use understudy_types::limits::KEY_BYTES_MAX;
 
@@ -29,23 +32,30 @@ type Part = (Pages, Option<ScanRequest>);
 
 pub async fn routed(service: &DataService, call: Call, scan: ScanRequest) -> Result<Pages, RpcError> {
     let deadline = call.read_deadline();
-    let attempt = |target| attempt(service, &call, target, &scan, deadline);
+    let held = Arc::new(HeldPages::default());
+    let attempt = |target| attempt(service, &call, &held, target, &scan, deadline);
     let (first, rest) = service.database.route_read(call.forwarding, deadline, attempt).await?;
     if rest.is_none() {
         return Ok(first);
     }
 
     let service = service.clone();
-    let later = stream::try_unfold(rest, move |rest| next_part(service.clone(), call.clone(), rest));
+    let later = stream::try_unfold(rest, move |rest| next_part(service.clone(), call.clone(), Arc::clone(&held), rest));
     // Only the first page of a scan may be empty.
     Ok(Box::pin(first.chain(later.try_flatten().try_filter(|page| std::future::ready(!page.entries.is_empty())))))
 }
 
-async fn next_part(service: DataService, call: Call, rest: Option<ScanRequest>) -> Result<Option<Part>, Status> {
+async fn next_part(
+    service: DataService,
+    call: Call,
+    held: Arc<HeldPages>,
+    rest: Option<ScanRequest>,
+) -> Result<Option<Part>, Status> {
     let Some(rest) = rest else { return Ok(None) };
+    held.until_all_are_sent().await;
     loop {
         let deadline = Instant::now() + READ_DEADLINE;
-        let attempt = |target| attempt(&service, &call, target, &rest, deadline);
+        let attempt = |target| attempt(&service, &call, &held, target, &rest, deadline);
         let part = service.database.at_primary(call.forwarding, RequestKind::Read, deadline, attempt).await;
 
         // A user's limit slows a scan down, and does not end it.
@@ -64,6 +74,7 @@ fn rate_pause(error: &RpcError) -> Option<Duration> {
 async fn attempt(
     service: &DataService,
     call: &Call,
+    held: &HeldPages,
     target: Target,
     scan: &ScanRequest,
     deadline: Instant,
@@ -86,18 +97,27 @@ async fn attempt(
     };
 
     let page = service.links.read(primary.hop(&call.caller, deadline), fetch).await?;
-    let rest = rest_after(scan, &page);
+    let last = page.entries.last_key().map_err(|error| RpcError::internal(format!("a page is malformed: {error}")))?;
+    let rest = last.and_then(|last| rest_after(scan, &page, last));
+
+    if rest.is_some() && !call.reservation.is_for_one_message() {
+        let memory = call.reservation.for_pages();
+        if !memory.try_fit(page.encoded_len()) {
+            memory.wait_for(page.encoded_len()).await?;
+        }
+        held.add(&memory);
+        memory.take().into_iter().for_each(|grant| call.reservation.set(grant));
+    }
     Ok((Box::pin(stream::iter([Ok(page)])), rest))
 }
 
 /// `None` if the scan ends with this page.
-fn rest_after(scan: &ScanRequest, page: &ScanResponse) -> Option<ScanRequest> {
-    let last = &page.entries.last()?.key;
+fn rest_after(scan: &ScanRequest, page: &ScanResponse, last: Bytes) -> Option<ScanRequest> {
     let limit = match scan.limit {
         0 => 0,
         limit => limit.checked_sub(page.entries.len() as u64).filter(|left| *left > 0)?,
     };
-    let (start, end) = if scan.reverse { (scan.start.clone(), last.clone()) } else { (after(last)?, scan.end.clone()) };
+    let (start, end) = if scan.reverse { (scan.start.clone(), last) } else { (after(&last)?, scan.end.clone()) };
     let at = v1::ReadOptions { consistency: v1::Consistency::At.into(), at: page.read_position, ..Default::default() };
     (end.is_empty() || start < end).then(|| ScanRequest { start, end, limit, options: Some(at), ..scan.clone() })
 }
@@ -118,7 +138,8 @@ mod tests {
     fn rest(scan: &ScanRequest, keys: &[&'static str]) -> Option<(Bytes, Bytes, u64)> {
         let entries = keys.iter().map(|key| v1::Entry { key: Bytes::from(*key), ..Default::default() }).collect();
         let read_position = Some(v1::Position { timeline: 2, lsn: 9 });
-        let rest = rest_after(scan, &ScanResponse { entries, read_position, ..Default::default() })?;
+        let page = ScanResponse { entries, read_position, ..Default::default() };
+        let rest = rest_after(scan, &page, page.entries.last_key().unwrap()?)?;
         assert_eq!(rest.options.unwrap().at, read_position);
         Some((rest.start, rest.end, rest.limit))
     }

@@ -1,6 +1,6 @@
 //! Begins the work of calls that have arrived together.
 //!
-//! Commits and plain reads that stay on this node share their work. All other calls go to the handler of the unary call,
+//! Commits, transactions that write, and plain reads that stay on this node share their work. All other calls go to the handler of the unary call,
 //! and so do the calls that have to wait for memory, and reads that are traced.
 
 use std::collections::BTreeMap;
@@ -25,6 +25,7 @@ use understudy_database::forward::Forwarding;
 use understudy_database::memory::{COUNTED_BYTES_MIN, MemoryReservation};
 use understudy_database::reads::{Consistency, GetAnswer};
 use understudy_database::write::{Grouping, TraceParent, WriteRequest};
+use understudy_engine::Action;
 use understudy_front::budget::RequestReservation;
 use understudy_front::call::Call;
 use understudy_front::deadline::{wait_deadline, wait_limit};
@@ -38,8 +39,8 @@ use understudy_types::limits;
 
 use super::outbox::{Outbox, Ticket};
 use super::{Port, wire};
-use crate::grpc::data::LINEARIZABLE;
-use crate::grpc::kv;
+use crate::grpc::data::{LINEARIZABLE, write_request};
+use crate::grpc::{kv, txn};
 
 /// Longer than any call waits. A deadline cannot hold every number.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -136,12 +137,17 @@ impl Dispatcher {
 
         let now = group.arrived;
         let shared = Arc::new((group.caller.clone(), Arc::clone(&group.view)));
-        for (mut pending, (ticket, limit, mut open)) in begun.into_iter().zip(group.committing.drain(..)) {
+        let writes = begun.into_iter().zip(&group.commits).zip(group.committing.drain(..));
+        for ((mut pending, write), (ticket, limit, mut open)) in writes {
+            let is_txn = matches!(write.action, Action::Txn(_));
             let shared = Arc::clone(&shared);
             work.push(Box::pin(async move {
                 let (caller, view) = &*shared;
                 let written = open.drive(pin!(database.finish_write(caller, &mut pending, now + limit))).await;
-                let answer = written.map(|written| Answer::Commit(kv::committed_to_wire(view, &written)));
+                let answer = written.map(|written| match is_txn {
+                    true => Answer::Txn(txn::answer_to_wire(&database.view(), written.into())),
+                    false => Answer::Commit(kv::committed_to_wire(view, &written)),
+                });
                 self.outbox.answer(ticket, answer.map_err(Status::from));
             }));
         }
@@ -238,8 +244,12 @@ impl Dispatcher {
                     return Ok(());
                 }
             }
-            wire::Request::Commit(_) if reserved.is_complete() && !group.forwards_commits => {
-                let write = WriteRequest { trace: headers.trace, flow, ..kv::commit(decode(message)?)? };
+            wire::Request::Commit(_) | wire::Request::Txn(_)
+                if reserved.is_complete()
+                    && !group.forwards_commits
+                    && let Some(write) = plain_write(request)? =>
+            {
+                let write = WriteRequest { trace: headers.trace, flow, ..write };
                 let mut open = self.open_call(method, Stage::Commit, arrived);
                 open.enter(|| note_write(&write.action));
                 group.commits.push(write);
@@ -314,6 +324,14 @@ impl Dispatcher {
             result,
         );
     }
+}
+
+/// `None` for a transaction that has read options, or cannot write.
+fn plain_write(request: &wire::Request) -> Result<Option<WriteRequest>, RpcError> {
+    let wire::Request::Txn(message) = request else { return kv::commit(decode(request.unary().1)?).map(Some) };
+    let v1::TxnRequest { request_id, txn, durability, options: None } = decode(message)? else { return Ok(None) };
+    let txn = txn::from_wire(txn)?;
+    txn.can_write().then(|| write_request(Action::Txn(Arc::new(txn)), &request_id, durability)).transpose()
 }
 
 /// For a call that is refused at once.

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use understudy_admin::status::not_writable;
 use understudy_api::{convert, v1};
 use understudy_rules::access::{self, Caller, Need};
 use understudy_types::WatchExt;
@@ -18,6 +21,7 @@ use crate::grpc::{prepared_to_wire, slot_to_wire};
 const OVERVIEW_TIMELINES_MAX: usize = 20;
 const OVERVIEW_EVENTS_MAX: u32 = 6;
 const OVERVIEW_WAITING_MAX: u32 = 10;
+const GRANTED_MAX: usize = 200;
 const TIMELINES_MAX: usize = 200;
 /// How long the archive is searched for restore points.
 const SEARCH_TIME: Duration = Duration::from_millis(100);
@@ -36,6 +40,13 @@ struct Overview {
     /// Empty without a user.
     user: String,
     may_change: bool,
+    /// The node was removed, or waits to take part. It knows nothing about the cluster of today.
+    is_outside: bool,
+    /// The node hears no primary, although others may.
+    is_cut_off: bool,
+    serves_reads: bool,
+    /// In base64: the prefixes that the user may read, unless it may read all keys.
+    granted: Vec<String>,
     /// `None` for a user without the role.
     monitor: Option<ForMonitors>,
 }
@@ -54,6 +65,12 @@ impl Console {
     /// A page asks for what it might show, which must not fill the audit log with refusals.
     fn allows(&self, caller: &Caller, need: Need<'_>) -> bool {
         access::check(self.node.view.get().access(), caller, need).is_ok()
+    }
+
+    fn granted_prefixes(&self, caller: &Caller) -> Vec<String> {
+        let view = self.node.view.get();
+        let Ok(Some((_, user))) = access::check(view.access(), caller, Need::User) else { return Vec::new() };
+        view.access().readable_prefixes(user).take(GRANTED_MAX).map(|prefix| BASE64.encode(prefix)).collect()
     }
 }
 
@@ -75,7 +92,13 @@ pub async fn overview(Call { console, from, caller, arguments }: Call<OverviewAr
     } else {
         None
     };
+    let view = console.node.view.get();
+    let obstacle = not_writable(&view, console.node.confirmer.is_confirmed()).map(|(word, _)| word);
     answer(&Overview {
+        is_outside: view.waiting_for.is_some(),
+        is_cut_off: matches!(obstacle, Some("no_majority" | "primary_unheard")),
+        serves_reads: console.shared.database.not_readable().is_none(),
+        granted: console.granted_prefixes(&caller),
         status,
         timelines: newest(admin.history(&caller)?, OVERVIEW_TIMELINES_MAX),
         user: console.logins.identify(&from)?.map(|identity| identity.user.to_string()).unwrap_or_default(),

@@ -16,7 +16,7 @@
 //!
 //! The last two need the keys of the latest writes. If those are forgotten, the span is not added, or not used.
 //!
-//! Readers hold the lock only to find a span, and the applier copies a span that is being read. A store never goes back: a seed
+//! Readers hold the lock only to find a span, and the span only to copy their entries. A store never goes back: a seed
 //! or a rewind below its position opens another one. All keys here are encoded keys without a version, so users' keys and system
 //! keys need no distinction.
 
@@ -102,8 +102,8 @@ impl OrderedCache {
         }
 
         let Some(slot) = self.slot_ahead(prefix, Order::Ascending) else { return };
+        let old_bytes = slot.span.bytes();
         let span = Arc::make_mut(&mut slot.span);
-        let old_bytes = span.bytes();
         if version.is_deletion() {
             span.delete(prefix, lsn);
         } else {
@@ -253,6 +253,7 @@ impl OrderedCache {
         while span.len() > SPAN_ENTRIES_MAX {
             self.insert(span.split_off(span.middle()), was_read);
         }
+        span.shrink();
         self.span_bytes += span.bytes();
         self.spans.insert(span.range.start.clone(), Slot { span: Arc::new(span), was_read, unread_writes: 0 });
     }

@@ -35,7 +35,7 @@ fn filler<'a>(cache: &'a Mutex<OrderedCache>, from: &str, found: &[(u8, &str, u6
 fn read(cache: &Mutex<OrderedCache>, from: &str, at: u64) -> Option<String> {
     let at = Lsn::new(at);
     let FoundSpan { span, deletions } = cache.lock().find(&before(from), Order::Ascending, at, usize::MAX)?;
-    let entries = span.entries_in(&span.range).iter().map(|entry| (entry.prefix(), entry.version_at(at).is_some()));
+    let entries = span.entries_in(&span.range).map(|entry| (entry.prefix(), entry.version_at(at).is_some()));
     let deleted = deletions.iter().flat_map(|(log, _)| log.after(at).unwrap()).map(|write| (write.key, false));
     let show = |(key, is_known): (&[u8], bool)| format!("{}{}", char::from(key[0]), if is_known { "" } else { "?" });
     Some(Vec::from_iter(entries.chain(deleted).map(show)).join(" "))

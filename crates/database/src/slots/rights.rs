@@ -1,0 +1,64 @@
+//! Who may use which slot. The role `replication` may use all. Any other user has the logical slots that it has created, and reads
+//! them with its own grants, as it would a watch (INV-RIGHTS).
+
+use understudy_api::error::RpcError;
+use understudy_engine::{Engine, Slot, SlotOwner};
+use understudy_member::view::NodeView;
+use understudy_rules::access::{BuiltIn, Caller, KeyUse, Need, check};
+use understudy_store::KeySet;
+use understudy_types::{ReplicationName, WatchExt};
+
+use crate::access::{Guard, RequestTarget, keys_of};
+
+/// By which rule the calls of a caller are checked.
+pub(super) enum Rights {
+    Replication,
+    Own(SlotOwner),
+}
+
+impl Rights {
+    pub fn of(view: &NodeView, caller: &Caller) -> Self {
+        match check(view.access(), caller, Need::Discovery) {
+            Ok(Some((name, user))) if !user.has(BuiltIn::Replication) && !user.has(BuiltIn::Admin) => {
+                Self::Own(SlotOwner { user: name.to_string(), user_id: user.id })
+            }
+            Ok(_) | Err(_) => Self::Replication,
+        }
+    }
+
+    pub fn owner(&self) -> Option<&SlotOwner> {
+        if let Self::Own(owner) = self { Some(owner) } else { None }
+    }
+
+    /// What a call needs before its slot is known.
+    pub fn need(&self) -> Need<'static> {
+        if self.owner().is_some() { Need::User } else { Need::Replication }
+    }
+
+    /// The slot of somebody else needs the role.
+    pub fn check_owner(
+        &self,
+        guard: &Guard,
+        caller: &Caller,
+        operation: &str,
+        engine: &Engine,
+        name: &ReplicationName,
+    ) -> Result<(), RpcError> {
+        let Some(owner) = self.owner() else { return Ok(()) };
+        if engine.catalog().get().slots.get(name).is_some_and(|slot| slot.owner.as_ref() != Some(owner)) {
+            guard.authorize(caller, operation, Need::Replication, RequestTarget::Primary)?;
+        }
+        Ok(())
+    }
+
+    pub fn check_keys(&self, guard: &Guard, caller: &Caller, operation: &str, slot: &Slot) -> Result<(), RpcError> {
+        if self.owner().is_some() {
+            guard.authorize(caller, operation, Need::Keys(&key_uses(slot.keys.as_ref())), RequestTarget::Primary)?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn key_uses(keys: Option<&KeySet>) -> Vec<KeyUse<'_>> {
+    keys.into_iter().flat_map(KeySet::iter).map(keys_of).collect()
+}
