@@ -311,3 +311,28 @@ def test_a_position_is_read_back_from_a_key(db):
     assert understudy.Position.parse(db.get("resume")) == position
     with pytest.raises(errors.InvalidArgument):
         understudy.Position.parse(f"0/1@{2**32}")
+
+
+def test_the_end_of_a_block_stores_the_last_confirmation_and_frees_the_slot(db):
+    for _ in range(10):
+        db.create_slot("brief")
+        last = [db.put("k", "v") for _ in range(5)][-1].position
+        with db.consume("brief") as consumer:
+            while consumer.position < last:
+                next(consumer)
+                consumer.confirm()
+        with understudy.Client() as other:
+            (slot,) = (slot for slot in other.list_slots() if slot.name == "brief")
+        assert not slot.active
+        assert slot.confirmed.lsn == consumer.position.lsn
+        db.drop_slot("brief")
+
+
+def test_a_watch_has_previous_entries_on_request(db):
+    with db.watch("k", previous=True) as watch:
+        written = db.put("k", "one")
+        db.delete("k")
+        assert next(watch).changes[0].previous is None
+        (change,) = next(watch).changes
+    assert change == (b"k", None)
+    assert (change.previous.value, change.previous.version) == (b"one", written.position)

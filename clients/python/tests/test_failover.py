@@ -1,6 +1,7 @@
 """Programs through kills and freezes of the primary."""
 
 import asyncio
+import math
 import subprocess
 import sys
 import threading
@@ -11,6 +12,7 @@ from support import ROOT, command, until
 
 import understudy
 from understudy import Client, OutcomeUnknown, Range, errors, prefix, step
+from understudy._transport import pipeline
 
 
 class Programs:
@@ -61,7 +63,9 @@ class Programs:
             until(lambda values=values, goal=goal: len(values) > goal or any(each.done() for each in running))
 
 
-def test_counters_locks_watches_and_slots_are_exact(understudy_cluster):
+@pytest.mark.parametrize("opening_calls", [1, math.inf], ids=["pipeline", "single_calls"])
+def test_counters_locks_watches_and_slots_are_exact(understudy_cluster, monkeypatch, opening_calls):
+    monkeypatch.setattr(pipeline, "OPENING_CALLS", opening_calls)
     cluster = understudy_cluster
     db = cluster.client()
     programs = Programs(db)

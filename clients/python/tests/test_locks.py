@@ -128,3 +128,36 @@ def test_an_entered_lock_stays_held_without_a_reference(db):
     granted_until = time.monotonic() + lease.remaining()
     until(lambda: time.monotonic() + lease.remaining() > granted_until + 1)
     assert not db.lock("door").acquire(blocking=False)
+
+
+def test_a_leader_learns_of_its_loss_and_observers_of_each_leader(db):
+    with db.observe("boss") as leaders, ThreadPoolExecutor(1) as pool:
+        assert next(leaders) is None
+        first = db.election("boss", "one", ttl=600)
+        second = db.election("boss", "two", ttl=600)
+        first.acquire()
+        assert next(leaders) == b"one"
+        first.proclaim("uno")
+        assert next(leaders) == b"uno"
+        assert not first.lost(timeout=0.05)
+
+        key = next(db.scan(prefix("boss/"))).key
+        campaign = pool.submit(second.acquire)
+        until(lambda: db.count(prefix("boss/")) == 2)
+        db.delete(key)
+        assert first.lost()
+        assert campaign.result()
+        assert next(leaders) == b"two"
+        second.release()
+        assert next(leaders) is None
+
+
+def test_a_contender_that_leaves_the_middle_of_the_queue_hands_nothing_over(db):
+    with ThreadPoolExecutor(2) as pool:
+        with db.lock("door"), db.lease(600) as middle:
+            db.put(b"door/%016x" % middle.id, "", lease=middle.id)
+            last = pool.submit(db.lock("door").acquire, blocking_timeout=2)
+            until(lambda: db.count(prefix("door/")) == 3)
+            middle.revoke()
+            assert not last.result()
+        assert db.count(prefix("door/")) == 0

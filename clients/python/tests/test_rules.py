@@ -4,17 +4,19 @@ import pickle
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from types import SimpleNamespace
 
 import grpc
 import pytest
 from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
-from support import ROOT
+from support import ROOT, until
 
 import understudy
 from understudy import Client, OutcomeUnknown, Position, Range, compare, errors, prefix, step
 from understudy._transport import router, wire
+from understudy._transport.runtime import finish
 from understudy.v1 import cluster_pb2, lease_pb2, slot_pb2
 from understudy.v1 import kv_pb2 as kv
 
@@ -34,6 +36,7 @@ class FakeNode:
             "Cluster": {"Status": grpc.unary_unary_rpc_method_handler(lambda *_: self.status.SerializeToString())},
             "Leases": {
                 "Grant": grpc.unary_unary_rpc_method_handler(lambda *_: lease.SerializeToString()),
+                "KeepAlive": grpc.unary_unary_rpc_method_handler(self._acknowledge),
                 "Revoke": grpc.unary_unary_rpc_method_handler(self._acknowledge),
             },
             "Slots": {
@@ -212,7 +215,37 @@ def test_a_server_that_is_down_is_named_in_plain_words(details):
     assert re.fullmatch("a:1: the connection .*; check that the server runs", str(wire.error_of("a:1", failure)))
 
 
-@pytest.mark.parametrize("prepare", [lambda db: db.lease(600).revoke, lambda db: db.consume("feed").confirm])
+def test_the_next_call_raises_a_failed_confirmation(node, db):
+    consumer = db.consume("feed")
+    consumer._twin.position = Position(1, 9)
+    node.fail("SLOT_ACTIVE")
+    consumer.confirm()
+    finish(db._twin._session.settle_confirmations())
+    with pytest.raises(errors.SlotActive):
+        next(consumer)
+
+    node.fail("SLOT_LOST")
+    with pytest.raises(errors.SlotLost), consumer:
+        pass
+
+
+def test_transact_keeps_its_result_while_it_resolves(node, db):
+    runs = []
+    node.fail("COMMIT_OUTCOME_UNKNOWN", why="cancelled")
+    assert db.transact(lambda tx: runs.append(tx.put("k", "v")) or "order 17", resolve_for=30) == "order 17"
+    assert len(runs) == 1
+    assert node.requests[0] == node.requests[1]
+
+
+def test_leases_are_renewed_singly_at_a_node_of_the_last_release(node, db):
+    leases = [db.lease(3), db.lease(3)]
+    until(lambda: len(node.requests) >= 4)
+    assert all(lease.remaining() for lease in leases)
+
+
+@pytest.mark.parametrize(
+    "prepare", [lambda db: db.lease(600).revoke, lambda db: partial(db.consume("feed").confirm, wait=True)]
+)
 def test_revoke_and_confirm_admit_an_unknown_outcome(node, db, prepare):
     call = prepare(db)
     node.fail("COMMIT_OUTCOME_UNKNOWN", why="cancelled")

@@ -6,10 +6,10 @@
 """
 
 from . import asyncio as asyncio
-from . import compare, errors, step
-from ._blocking import Client, Consumer, Election, Lease, Lock, Scan, Transaction, Watch
-from ._inputs import Consistency, Durability, Range, prefix
-from ._results import Change, Commit, Deleted, Entries, Entry, Outcome, Position
+from . import compare, errors, step, tuples
+from ._blocking import Client, Consumer, Election, Leaders, Lease, Lock, Scan, Transaction, Watch
+from ._inputs import Consistency, Durability, Range, ReadPreference, prefix
+from ._results import Change, Commit, Deleted, Entries, Entry, Outcome, Position, Transacted
 from ._transport.security import Security
 from .errors import Error, OutcomeUnknown, Unavailable
 from .v1.kv_pb2 import Compare as Compare
@@ -27,14 +27,17 @@ __all__ = [
     "Entries",
     "Entry",
     "Error",
+    "Leaders",
     "Lease",
     "Lock",
     "Outcome",
     "OutcomeUnknown",
     "Position",
     "Range",
+    "ReadPreference",
     "Scan",
     "Security",
+    "Transacted",
     "Transaction",
     "Unavailable",
     "Watch",
@@ -42,4 +45,5 @@ __all__ = [
     "errors",
     "prefix",
     "step",
+    "tuples",
 ]

@@ -2,15 +2,15 @@
 
 import functools
 import inspect
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from typing_extensions import Self
 
 from . import asyncio as aio
-from ._inputs import Consistency, Durability, Time
-from ._results import Commit, Entry, Position
-from ._streams import Commits, Feed
+from ._inputs import Consistency, Durability, ReadPreference, Time
+from ._results import Commit, Entry, Position, Transacted
+from ._streams import Feed
 from ._transport.runtime import Threads, finish
 from ._transport.security import Security
 from .errors import Error
@@ -82,18 +82,26 @@ class _Feed(_Context, Generic[T]):
 class Scan(_Feed[Entry]):
     __doc__ = aio.Scan.__doc__
 
+    def __next__(self) -> Entry:
+        twin = self._twin
+        # Most entries have already arrived, and need no coroutine.
+        return twin._items.popleft() if twin._items and not twin._is_closed else super().__next__()
 
-class _Commits(_Feed[Commit]):
-    poll = _blocking(Commits.poll)
+
+class Leaders(_Feed[bytes | None]):
+    __doc__ = aio.Leaders.__doc__
 
 
-class Watch(_Commits):
+class Watch(_Feed[Commit]):
     __doc__ = aio.Watch.__doc__
 
+    poll = _blocking(aio.Watch.poll)
 
-class Consumer(_Commits):
+
+class Consumer(_Feed[Commit]):
     __doc__ = aio.Consumer.__doc__
 
+    poll = _blocking(aio.Consumer.poll)
     confirm = _blocking(aio.Consumer.confirm)
 
 
@@ -146,6 +154,7 @@ class Lock(_Context):
 
     acquire = _blocking(aio.Lock.acquire)
     owned = _blocking(aio.Lock.owned)
+    lost = _blocking(aio.Lock.lost)
     release = _blocking(aio.Lock.release)
 
 
@@ -163,10 +172,24 @@ class Transaction:
 
     get = _blocking(aio.Transaction.get)
     get_entry = _blocking(aio.Transaction.get_entry)
+    get_many = _blocking(aio.Transaction.get_many)
     scan = _blocking(aio.Transaction.scan)
     put = _plain(aio.Transaction.put)
     delete = _plain(aio.Transaction.delete)
+    delete_range = _plain(aio.Transaction.delete_range)
+    increment = _plain(aio.Transaction.increment)
     require = _plain(aio.Transaction.require)
+
+
+def _as_coroutine(function: Callable[[Transaction], T]) -> Callable[[aio.Transaction], Awaitable[T]]:
+    async def run(transaction: aio.Transaction) -> T:
+        result = function(Transaction(transaction))
+        if inspect.iscoroutine(result):
+            result.close()
+            raise TypeError("the blocking client cannot run a coroutine; use understudy.asyncio.Client")
+        return result
+
+    return run
 
 
 class _ThreadedClient(aio.Client):
@@ -184,6 +207,7 @@ class Client(_Context):
         timeout: Time = 30,
         durability: Durability | None = None,
         consistency: Consistency = "linearizable",
+        read_preference: ReadPreference = "primary",
         discover: bool = True,
     ) -> None:
         self._twin: aio.Client = _ThreadedClient(
@@ -192,28 +216,40 @@ class Client(_Context):
             timeout=timeout,
             durability=durability,
             consistency=consistency,
+            read_preference=read_preference,
             discover=discover,
         )
 
     def transact(
-        self, function: Callable[[Transaction], T], *, durability: Durability | None = None, timeout: Time | None = None
+        self,
+        function: Callable[[Transaction], T],
+        *,
+        durability: Durability | None = None,
+        timeout: Time | None = None,
+        resolve_for: Time | None = None,
     ) -> T:
-        async def run(transaction: aio.Transaction) -> T:
-            result = function(Transaction(transaction))
-            if inspect.iscoroutine(result):
-                result.close()
-                raise TypeError("the blocking client cannot run a coroutine; use understudy.asyncio.Client")
-            return result
+        return self.transact_with(function, durability=durability, timeout=timeout, resolve_for=resolve_for).value
 
-        return finish(self._twin.transact(run, durability=durability, timeout=timeout))
+    def transact_with(
+        self,
+        function: Callable[[Transaction], T],
+        *,
+        durability: Durability | None = None,
+        timeout: Time | None = None,
+        resolve_for: Time | None = None,
+    ) -> Transacted[T]:
+        run = _as_coroutine(function)
+        return finish(self._twin.transact_with(run, durability=durability, timeout=timeout, resolve_for=resolve_for))
 
     __init__.__doc__ = aio.Client.__init__.__doc__
     transact.__doc__ = aio.Client.transact.__doc__
+    transact_with.__doc__ = aio.Client.transact_with.__doc__
 
     close = _blocking(aio.Client.close)
     status = _blocking(aio.Client.status)
     get = _blocking(aio.Client.get)
     get_entry = _blocking(aio.Client.get_entry)
+    get_many = _blocking(aio.Client.get_many)
     scan = _returning(Scan, _blocking(aio.Client.scan))
     count = _blocking(aio.Client.count)
     put = _blocking(aio.Client.put)
@@ -225,6 +261,7 @@ class Client(_Context):
     lock = _returning(Lock, _plain(aio.Client.lock))
     election = _returning(Election, _plain(aio.Client.election))
     leader = _blocking(aio.Client.leader)
+    observe = _returning(Leaders, _blocking(aio.Client.observe))
     watch = _returning(Watch, _blocking(aio.Client.watch))
     create_slot = _blocking(aio.Client.create_slot)
     drop_slot = _blocking(aio.Client.drop_slot)

@@ -8,10 +8,10 @@ from typing import TypeVar, cast
 from typing_extensions import Self, Unpack
 
 from . import _inputs, compare, step
-from ._inputs import Consistency, Data, Durability, Range, ReadOptions, Time, WriteOptions
+from ._inputs import Consistency, Data, Durability, Range, ReadOptions, ReadPreference, Time, WriteOptions
 from ._lease import Lease
-from ._lock import Election, Lock, read_queue
-from ._results import Entry, Outcome, Position, entry_of, position_of
+from ._lock import Election, Leaders, Lock, read_leader
+from ._results import Entry, Outcome, Position, Transacted, entry_of, position_of
 from ._session import Session, new_request_id
 from ._streams import Consumer, Scan, Watch
 from ._transaction import Transaction, transact
@@ -21,7 +21,6 @@ from ._transport.locator import Locator
 from ._transport.router import RESEND_TIME, Router
 from ._transport.runtime import Runtime, Tasks
 from ._transport.security import Account, Security, parse_endpoints
-from ._transport.wire import messages_of
 from .errors import NotPrimary, OutcomeUnknown, UsageError
 from .v1 import cluster_pb2, slot_pb2, two_phase_pb2
 from .v1 import kv_pb2 as kv
@@ -42,12 +41,13 @@ class Client:
         timeout: Time = 30,
         durability: Durability | None = None,
         consistency: Consistency = "linearizable",
+        read_preference: ReadPreference = "primary",
         discover: bool = True,
     ) -> None:
         """`endpoints` and `security` default to the variables of the command line.
 
-        `timeout` is for a whole call, with its retries. Without `discover`, the client uses no other addresses than
-        the endpoints.
+        `timeout` is for a whole call, with its retries. `read_preference` chooses the nodes for reads that are not
+        linearizable. Without `discover`, the client uses no other addresses than the endpoints.
         """
         addresses, is_https = parse_endpoints(endpoints)
         account = Account(_inputs.typed("security", security or Security.from_environment(), Security), is_https)
@@ -55,7 +55,7 @@ class Client:
         locator = Locator(runtime, account, addresses, discover)
         is_from_shell = endpoints is None and not isolation.is_environment_replaced
         router = Router(runtime, locator, addresses if is_from_shell else [])
-        self._session = Session(runtime, locator, router, timeout, durability, consistency)
+        self._session = Session(runtime, locator, router, timeout, durability, consistency, read_preference)
 
     async def close(self) -> None:
         """Ends all calls and streams. Leases and locks that are still held expire."""
@@ -86,10 +86,16 @@ class Client:
         response = await self._get(key, options)
         return entry_of(_inputs.key(key), response) if response.HasField("value") else None
 
-    async def _get(self, key: Data, options: ReadOptions) -> kv.GetResponse:
+    async def get_many(self, keys: Iterable[Data], **options: Unpack[ReadOptions]) -> list[bytes | None]:
+        """Reads up to 10,000 keys at one position, in one call. None stands for a key that does not exist."""
+        wanted = _inputs.key_list(keys)
         read = self._session.read_options(**options)
-        request = kv.GetRequest(key=_inputs.key(key), options=read.options)
-        return cast(kv.GetResponse, await self._session.read("Kv/Get", request, read))
+        results = (await self._session.read_many(wanted, read)).results if wanted else ()
+        return [result.get.entry.value if result.get.HasField("entry") else None for result in results]
+
+    def _get(self, key: Data, options: ReadOptions) -> Awaitable[kv.GetResponse]:
+        read = self._session.read_options(**options)
+        return self._session.read("Kv/Get", kv.GetRequest(key=_inputs.key(key), options=read.options), read)
 
     async def scan(
         self,
@@ -176,12 +182,28 @@ class Client:
         *,
         durability: Durability | None = None,
         timeout: Time | None = None,
+        resolve_for: Time | None = None,
     ) -> T:
         """Runs `function` as a serializable transaction, and returns its result.
 
         After a conflict the function runs again, so it should have no other effects. If it raises, nothing is written.
+        If the outcome of the commit is unknown at the timeout, the client goes on asking for `resolve_for`.
         """
-        return await transact(self._session, function, durability, self._session.timeout(timeout))
+        return (
+            await self.transact_with(function, durability=durability, timeout=timeout, resolve_for=resolve_for)
+        ).value
+
+    async def transact_with(
+        self,
+        function: Callable[[Transaction], Awaitable[T]],
+        *,
+        durability: Durability | None = None,
+        timeout: Time | None = None,
+        resolve_for: Time | None = None,
+    ) -> Transacted[T]:
+        """Like `transact`, but also returns the position and the token of the transaction."""
+        extra = None if resolve_for is None else _inputs.seconds("resolve_for", resolve_for)
+        return await transact(self._session, function, durability, self._session.timeout(timeout), extra)
 
     async def resolve(
         self, unknown: OutcomeUnknown, *, max_age: Time = RESEND_TIME, timeout: Time | None = None
@@ -197,11 +219,7 @@ class Client:
                 f"the request is {age:.0f} s old, so its id may be forgotten; read the keys, or raise max_age"
             )
 
-        session = self._session
-        request = messages_of(unknown.method)[0].FromString(unknown.request)
-        return session.outcome(
-            await session.router.write(unknown.method, request, session.timeout(timeout), unknown.sent_at)
-        )
+        return await self._session.resolve(unknown, self._session.timeout(timeout))
 
     # Leases, locks and elections
 
@@ -219,25 +237,33 @@ class Client:
 
     async def leader(self, name: Data) -> bytes | None:
         """The value of the leader of an election; None if there is no candidate."""
-        candidates, _ = await read_queue(
-            self._session, _inputs.key(name) + b"/", self._session.deadline(), keys_only=False
-        )
-        return candidates[0].value if candidates else None
+        leader, _ = await read_leader(self._session, _inputs.key(name) + b"/", self._session.deadline())
+        return None if leader is None else leader.value
+
+    async def observe(self, name: Data) -> Leaders:
+        """Iterates over what `leader` returns: now, and after each change."""
+        return await Leaders(self._session, _inputs.key(name) + b"/")._open()
 
     # Watches and slots
 
     async def watch(
-        self, keys: Data | Range, *more: Data | Range, after: Position | None = None, progress: bool = False
+        self,
+        keys: Data | Range,
+        *more: Data | Range,
+        after: Position | None = None,
+        progress: bool = False,
+        previous: bool = False,
     ) -> Watch:
         """Iterates over the commits after a position, by default over those after this call.
 
-        With `progress`, a commit without changes comes about once a second.
+        With `progress`, a commit without changes comes about once a second. With `previous`, each change has the
+        entry that it has replaced.
         """
         watched = [_inputs.keys(each) for each in (keys, *more)]
         deadline = self._session.deadline()
         if after is None:
             after = await self._present_position((keys.start or b"\0") if isinstance(keys, Range) else keys)
-        return await Watch(self._session, watched, after, progress)._open(deadline)
+        return await Watch(self._session, watched, after, progress, previous)._open(deadline)
 
     async def _present_position(self, key: Data) -> Position:
         """Without it, a watch on a standby that lags would begin with changes that the caller has already seen."""
@@ -271,6 +297,7 @@ class Client:
 
     async def list_slots(self) -> list[slot_pb2.Slot]:
         request = slot_pb2.ListSlotsRequest()
+        await self._session.settle_confirmations()
         return list((await self._session.router.call("Slots/ListSlots", request, self._session.timeout())).slots)
 
     async def consume(self, name: str, *, after: Position | None = None) -> Consumer:
@@ -281,7 +308,8 @@ class Client:
             consumer=os.urandom(16).hex(),
             after=None if after is None else _inputs.position(after),
         )
-        return await Consumer(self._session, request, self._session.timeout(), True)._open()
+        await self._session.settle_confirmations()
+        return await Consumer(self._session, request)._open()
 
     # Two-phase commit
 

@@ -23,6 +23,7 @@ Data = str | bytes | bytearray | memoryview
 Time = float | timedelta
 Durability = Literal["off", "local", "remote_write", "on", "remote_apply"]
 Consistency = Literal["linearizable", "session", "eventual"]
+ReadPreference = Literal["primary", "any", "prefer_standby", "endpoints"]
 
 
 class WriteOptions(TypedDict, total=False):
@@ -36,6 +37,7 @@ class ReadOptions(TypedDict, total=False):
     token: bytes | None
     max_staleness: Time | None
     at: Position | None
+    read_preference: ReadPreference | None
     timeout: Time | None
 
 
@@ -75,7 +77,8 @@ def data(what: str, given: Data, limit: int) -> bytes:
         given = bytes(given)
     else:
         raise TypeError(f"{what} must be bytes or str, not {type(given).__name__}")
-    at_most(what, len(given), limit, "bytes")
+    if len(given) > limit:
+        at_most(what, len(given), limit, "bytes")
     return given
 
 
@@ -94,6 +97,12 @@ def keys(given: Data | Range) -> kv.Keys:
     if isinstance(given, Range):
         return kv.Keys(range=kv.Keys.Range(start=given.start, end=given.end))
     return kv.Keys(key=key(given))
+
+
+def key_list(given: Iterable[Data]) -> list[bytes]:
+    if isinstance(given, (str, bytes, bytearray, memoryview)):
+        raise TypeError("the keys must be a list, not one key")
+    return [key(each) for each in given]
 
 
 def key_range(given: Range) -> Range:

@@ -5,17 +5,20 @@ import re
 import threading
 import time
 from contextlib import suppress
-from typing import NamedTuple
+from operator import attrgetter
+from typing import Any, NamedTuple
 
 from typing_extensions import Self
 
 from . import _inputs, compare, step
 from ._inputs import Data, Time
 from ._lease import Lease, exit_deadline
-from ._results import Entry, Position
+from ._results import Position, position_of
 from ._session import GRACE_TIME, Session, time_left
-from ._streams import Scan, Watch
+from ._streams import Feed, Pages, Watch
+from ._transport.wire import HISTORY_GONE
 from .errors import (
+    LimitExceeded,
     LockLost,
     LockTimeout,
     OutcomeUnknown,
@@ -31,6 +34,8 @@ from .v1 import kv_pb2 as kv
 LEASE_DIGITS = 16
 LEAVE_TIME = 0.5
 """For leaving the queue after the wait. A program that then exits would otherwise block others until the TTL."""
+LOSS_POLL = 0.1
+"""A holder that waits for the loss of its lock looks at its lease this often."""
 
 
 class _Holding(NamedTuple):
@@ -125,9 +130,26 @@ class Lock:
             return False
 
         with suppress(Unavailable):
-            if not await self._has_key(held, deadline):
-                held.lease._give_up()
+            await self._check_key(held, deadline)
         return held.lease.remaining() > 0
+
+    async def lost(self, timeout: Time | None = None) -> bool:
+        """Waits until the lock is lost, may be lost, or is released. Returns False if `timeout` has passed first."""
+        held = self._held()
+        until = time.monotonic() + (math.inf if timeout is None else _inputs.seconds("timeout", timeout, least=0))
+
+        def nap() -> float:
+            return max(0.0, min(held.lease.remaining(), until - time.monotonic(), LOSS_POLL))
+
+        while nap():
+            try:
+                position = await self._check_key(held, until)
+                async with Watch(self._session, [kv.Keys(key=held.key)], position) as watch:
+                    while (seconds := nap()) and not await watch.poll(seconds):
+                        pass
+            except (Unavailable, PositionAbandoned, *HISTORY_GONE):
+                await self._session.runtime.sleep(nap())
+        return not held.lease.remaining()
 
     async def release(self) -> None:
         """Raises `LockLost` if somebody else may have had the lock meanwhile."""
@@ -178,11 +200,14 @@ class Lock:
             raise UsageError("the lock is not held; acquire it first")
         return self._holding
 
-    async def _has_key(self, held: _Holding, deadline: float) -> bool:
+    async def _check_key(self, held: _Holding, deadline: float) -> Position:
+        """Gives the lease up if the key is gone. Returns the position of the read."""
         request = kv.GetRequest(key=held.key)
         timeout = min(held.lease.remaining(), time_left(deadline))
         response: kv.GetResponse = await self._session.router.call("Kv/Get", request, timeout)
-        return response.info.created_lsn == held.created_lsn
+        if response.info.created_lsn != held.created_lsn:
+            held.lease._give_up()
+        return position_of(response.read_position)
 
     async def _contend(self, lease: Lease, until: float, deadline: float) -> _Holding | None:
         """Joins the queue once. None if the place was lost, or if the time is over."""
@@ -198,20 +223,18 @@ class Lock:
             raise Unavailable("could not join the queue of the lock; try again") from error
 
         while True:
-            contenders, position = await read_queue(session, self._prefix, session.deadline(deadline), keys_only=True)
-            keys = [contender.key for contender in contenders]
-            if key not in keys or not lease.remaining():
+            entries, position = await read_queue(session, self._prefix, session.deadline(deadline), keys_only=True)
+            place = next((index for index, entry in enumerate(entries) if entry.key == key), None)
+            if place is None or not _is_contender(self._prefix, entries[place]) or not lease.remaining():
                 return None
-            if keys[0] == key:
-                created_lsn = contenders[0].created_lsn
-                return _Holding(lease, key, created_lsn, joined.revision or created_lsn)
+            created_lsn = entries[place].info.created_lsn
+            holding = _Holding(lease, key, created_lsn, joined.revision or created_lsn)
+            predecessor = self._last_contender(entries[:place])
+            if predecessor is None:
+                return holding
 
-            for other in contenders[: keys.index(key)]:
-                if other.lease is None and other.ttl is None:
-                    problem = f"the key {other.key!r} blocks the lock and never expires"
-                    raise PreconditionFailed(f"{problem}; delete the key, or rename the lock", "PRECONDITION_FAILED")
-
-            watched = [kv.Keys(key=keys[keys.index(key) - 1]), kv.Keys(key=key)]
+            del entries
+            watched = [kv.Keys(key=predecessor), kv.Keys(key=key)]
             try:
                 async with Watch(session, watched, position) as watch:
                     while lease.remaining() and time.monotonic() < until:
@@ -224,6 +247,28 @@ class Lock:
                     raise
             if time.monotonic() >= until:
                 return None
+            if await self._is_oldest(holding, session.deadline(deadline)):
+                return holding
+
+    def _last_contender(self, earlier: list[kv.Entry]) -> bytes | None:
+        for entry in earlier:
+            if not entry.info.lease and not entry.info.HasField("ttl") and _is_contender(self._prefix, entry):
+                problem = f"the key {entry.key!r} blocks the lock and never expires"
+                raise PreconditionFailed(f"{problem}; delete the key, or rename the lock", "PRECONDITION_FAILED")
+        return next((entry.key for entry in reversed(earlier) if _is_contender(self._prefix, entry)), None)
+
+    async def _is_oldest(self, holding: _Holding, deadline: float) -> bool:
+        """Whether no key under the prefix is older. The primary compares them, so the queue need not be sent."""
+        compares = [
+            compare.created_lsn(holding.key, "==", holding.created_lsn),
+            compare.created_lsn(_inputs.prefix(self._prefix), ">=", holding.created_lsn),
+        ]
+        request = kv.TxnRequest(txn=kv.Txn(compares=compares))
+        try:
+            response: kv.TxnResponse = await self._session.router.call("Kv/Txn", request, time_left(deadline))
+        except LimitExceeded:
+            return False
+        return response.succeeded and holding.lease.remaining() > 0
 
 
 class Election(Lock):
@@ -238,22 +283,65 @@ class Election(Lock):
             raise LockLost("not written: this candidate is no longer the leader; campaign again")
 
 
+class Leaders(Feed[bytes | None]):
+    """The value of the leader of an election: now, and after each change. None means that there is no candidate.
+
+    A leader that is quickly replaced may be left out.
+    """
+
+    _method = "Kv/Watch"
+
+    def __init__(self, session: Session, prefix: bytes) -> None:
+        super().__init__(session, kv.WatchRequest(), session.timeout(), False)
+        self._prefix = prefix
+        self._last: object = None
+
+    async def _open(self, deadline: float = math.inf) -> Self:
+        """Reads the leader, and watches what could end its term."""
+        deadline = self._session.deadline(deadline)
+        leader, self.position = await read_leader(self._session, self._prefix, deadline)
+        keys = kv.Keys(prefix=self._prefix) if leader is None else kv.Keys(key=leader.key)
+        self._request = kv.WatchRequest(keys=[keys], after=_inputs.position(self.position))
+
+        value = None if leader is None else leader.value
+        if self._last != (keys.key, value):
+            self._last = (keys.key, value)
+            self._items += [value]
+        return await super()._open(deadline)
+
+    def _take(self, message: kv.WatchResponse) -> None:
+        if message.changes:
+            self._disconnect()
+
+
+class _Messages(Pages[kv.Entry]):
+    """A queue may be long, and most of its entries need no closer look."""
+
+    def _convert(self, entries: Any) -> list[kv.Entry]:
+        return list(entries)
+
+
+async def read_leader(session: Session, prefix: bytes, deadline: float) -> tuple[kv.Entry | None, Position]:
+    entries, position = await read_queue(session, prefix, deadline, keys_only=False)
+    return next((entry for entry in entries if _is_contender(prefix, entry)), None), position
+
+
 async def read_queue(
     session: Session, prefix: bytes, deadline: float, *, keys_only: bool
-) -> tuple[list[Entry], Position]:
-    """The contenders in the order of their arrival, and the position at which they were read."""
+) -> tuple[list[kv.Entry], Position]:
+    """All entries under the prefix in the order of their arrival, and the position at which they were read."""
     read = session.read_options(consistency="linearizable", timeout=time_left(deadline))
-    scan = await Scan._begin(session, _inputs.prefix(prefix), read, keys_only=keys_only)
-    contenders = [entry for entry in await scan._rest(deadline) if _is_contender(entry.key[len(prefix) :], entry)]
-    return sorted(contenders, key=lambda entry: entry.created_lsn), scan.position
+    scan = await _Messages._begin(session, _inputs.prefix(prefix), read, keys_only=keys_only)
+    return sorted(await scan._rest(deadline), key=attrgetter("info.created_lsn")), scan.position
 
 
-def _is_contender(rest: bytes, entry: Entry) -> bool:
+def _is_contender(prefix: bytes, entry: kv.Entry) -> bool:
     """The prefix of a lock also covers the application's own keys, and locks with longer names."""
-    lease = entry.lease
+    rest = entry.key[len(prefix) :]
+    lease = entry.info.lease or None
     # A contender is created with a lease. Overwritten without one, it keeps its place, because its guard still holds.
     if re.fullmatch(rb"[0-9a-fA-F]{16}", rest):
-        return lease is not None or entry.write_count > 1
+        return lease is not None or entry.info.write_count > 1
     if lease is None or not re.fullmatch(rb"[+-]?[0-9a-fA-F]+", rest):
         return False
 

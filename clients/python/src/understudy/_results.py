@@ -1,11 +1,14 @@
 """What calls return."""
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from .errors import InvalidArgument, ResultsExpired
 from .v1 import kv_pb2 as kv
+
+T = TypeVar("T")
 
 
 class Position(NamedTuple):
@@ -41,6 +44,12 @@ class Entry:
     """The seconds until the key expires."""
 
 
+class _Draft:
+    """Becomes an `Entry` by a change of its class. The constructor of a frozen class takes five times as long."""
+
+    __slots__ = Entry.__slots__
+
+
 class Entries(list[Entry]):
     """The result of `step.scan`."""
 
@@ -57,10 +66,19 @@ class Deleted(int):
     """The first key that remains because of the limit."""
 
 
-class Change(NamedTuple):
+class _Pair(NamedTuple):
     key: bytes
     value: bytes | None
     """None if the key was deleted or has expired."""
+
+
+class Change(_Pair):
+    """A pair of a key and its new value."""
+
+    previous: Entry | None = None
+    """For a watch with `previous`: what the key had before, if it existed. It has no `ttl`."""
+    previous_omitted: bool = False
+    """The previous entries of one commit are limited to 8 MiB. Read this one at the LSN before the commit."""
 
 
 class Commit(NamedTuple):
@@ -103,20 +121,49 @@ class Outcome:
         return [_result_of(result) for result in self._response.results]
 
 
+@dataclass(frozen=True, slots=True)
+class Transacted(Generic[T]):
+    """The result of `transact_with`."""
+
+    value: T
+    """What the function has returned."""
+    position: Position
+    """That of the commit, or that of the reads if nothing was written."""
+    token: bytes
+    """A read with this token sees the transaction, also in another process."""
+    runs: int
+
+
 def position_of(message: kv.Position) -> Position:
-    return Position(message.timeline, message.lsn)
+    return tuple.__new__(Position, (message.timeline, message.lsn))
 
 
 def entry_of(key: bytes, message: kv.Entry | kv.GetResponse) -> Entry:
     info = message.info
-    ttl = info.ttl.ToNanoseconds() / 1e9 if info.HasField("ttl") else None
-    version = position_of(message.version)
-    return Entry(key, message.value, version, info.created_lsn, info.write_count, info.lease or None, ttl)
+    version = message.version
+    entry: Any = _Draft()
+    entry.key = key
+    entry.value = message.value
+    entry.version = tuple.__new__(Position, (version.timeline, version.lsn))
+    entry.created_lsn = info.created_lsn
+    entry.write_count = info.write_count
+    entry.lease = info.lease or None
+    entry.ttl = info.ttl.ToNanoseconds() / 1e9 if info.HasField("ttl") else None
+    entry.__class__ = Entry
+    return entry  # type: ignore[no-any-return]
 
 
-def commit_of(message: Any) -> Commit:
+def entries_of(messages: Iterable[kv.Entry]) -> list[Entry]:
+    return [entry_of(message.key, message) for message in messages]
+
+
+def commit_of(message: Any, with_previous: bool = False) -> Commit:
     """Takes a commit of a watch or of a slot."""
     changes = [Change(change.key, change.value if change.HasField("value") else None) for change in message.changes]
+    if with_previous:
+        for change, sent in zip(changes, message.changes, strict=True):
+            change.previous = entry_of(sent.key, sent.previous) if sent.HasField("previous") else None
+            change.previous_omitted = sent.previous_omitted
     return Commit(position_of(message.position), changes)
 
 
@@ -133,7 +180,7 @@ def _result_of(result: kv.StepResult) -> Any:
         case "get" if result.get.HasField("entry"):
             return entry_of(result.get.entry.key, result.get.entry)
         case "range":
-            entries = Entries(entry_of(entry.key, entry) for entry in result.range.entries)
+            entries = Entries(entries_of(result.range.entries))
             entries.more = result.range.more
             return entries
         case "put" if result.put.HasField("previous"):
@@ -141,7 +188,7 @@ def _result_of(result: kv.StepResult) -> Any:
         case "delete" | "delete_range":
             message = result.delete if result.HasField("delete") else result.delete_range
             deleted = Deleted(message.deleted)
-            deleted.previous = [entry_of(entry.key, entry) for entry in message.previous]
+            deleted.previous = entries_of(message.previous)
             deleted.next = message.next or None
             return deleted
         case "increment":

@@ -4,16 +4,20 @@ import math
 import os
 import threading
 import time
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast, get_args
 
 from typing_extensions import Unpack
 
-from . import _inputs
-from ._inputs import Consistency, Durability, Time, WriteOptions
+from . import _inputs, step
+from ._confirmer import Confirmer
+from ._contention import Contention
+from ._inputs import Consistency, Durability, ReadPreference, Time, WriteOptions
+from ._renewer import Renewer
 from ._results import Outcome, Position, outcome_of, position_of
 from ._transport.locator import Locator
 from ._transport.router import Router
 from ._transport.runtime import Runtime
+from ._transport.wire import messages_of
 from .errors import InvalidArgument, OutcomeUnknown, PositionAbandoned, Unavailable, WrongCluster
 from .v1 import kv_pb2 as kv
 
@@ -33,6 +37,7 @@ _CONSISTENCIES = {
     "session": kv.CONSISTENCY_SESSION,
     "eventual": kv.CONSISTENCY_EVENTUAL,
 }
+_PREFERENCES = {name: name for name in get_args(ReadPreference)}
 
 
 def new_request_id() -> bytes:
@@ -53,6 +58,7 @@ class Read(NamedTuple):
     """None for a plain linearizable read."""
     timeout: float
     needs_primary: bool
+    preference: str = "primary"
 
 
 class Session:
@@ -64,17 +70,22 @@ class Session:
         timeout: Time,
         durability: Durability | None,
         consistency: Consistency,
+        read_preference: ReadPreference,
     ) -> None:
         _inputs.choice("durability", durability or "on", _DURABILITIES)
         _inputs.choice("consistency", consistency, _CONSISTENCIES)
         self.runtime = runtime
         self.locator = locator
         self.router = router
+        self.renewer = Renewer(runtime, locator, router)
+        self.contention = Contention()
+        self.confirming: set[Confirmer] = set()
         self.revocations: set[object] = set()
         """What `close` waits for: each lease that a caller revokes, and the id of each one in the background."""
         self._timeout = _inputs.seconds("timeout", timeout)
         self._durability = durability
         self._consistency = consistency
+        self._preference = _inputs.choice("read_preference", read_preference, _PREFERENCES)
         self._linearizable = Read(None, self._timeout, True)
         self._mutex = threading.RLock()
         self._seen = Position(0, 0)
@@ -91,11 +102,16 @@ class Session:
         try:
             # A cancellation takes several turns of the loop to reach the tasks of a group.
             await self.runtime.sleep(CLOSE_POLL)
-            while self.revocations and time.monotonic() < deadline:
+            while (self.revocations or self.confirming) and time.monotonic() < deadline:
                 await self.runtime.sleep(CLOSE_POLL)
         finally:
             self.revocations.clear()
             await self.locator.close()
+
+    async def settle_confirmations(self) -> None:
+        """Lets the next call see what the consumers of this client have confirmed."""
+        for confirmer in list(self.confirming):
+            await confirmer.settle()
 
     def read_options(
         self,
@@ -104,13 +120,18 @@ class Session:
         token: bytes | None = None,
         max_staleness: Time | None = None,
         at: Position | None = None,
+        read_preference: ReadPreference | None = None,
         timeout: Time | None = None,
     ) -> Read:
+        preference = self._preference
+        if read_preference is not None:
+            preference = _inputs.choice("read_preference", read_preference, _PREFERENCES)
+
         if at is not None:
             if consistency or token or max_staleness:
                 raise InvalidArgument("a read at a position has no consistency, token or max_staleness; omit them")
             options = kv.ReadOptions(consistency=kv.CONSISTENCY_AT, at=_inputs.position(at))
-            return Read(options, self.timeout(timeout), False)
+            return Read(options, self.timeout(timeout), False, preference)
 
         consistency = consistency or self._consistency
         if consistency == "linearizable" and token is None and max_staleness is None:
@@ -121,17 +142,23 @@ class Session:
             token=self._token if token is None and consistency == "session" else token,
             max_staleness=_inputs.duration("max_staleness", max_staleness),
         )
-        return Read(options, self.timeout(timeout), consistency == "linearizable")
+        if consistency == "linearizable":
+            return Read(options, self.timeout(timeout), True)
+        return Read(options, self.timeout(timeout), False, preference)
 
-    async def read(self, method: str, request: kv.GetRequest | kv.CountRequest, read: Read) -> Any:
+    async def read(self, method: str, request: kv.GetRequest | kv.CountRequest | kv.TxnRequest, read: Read) -> Any:
         try:
-            response = await self.router.call(method, request, read.timeout, read.needs_primary)
+            response = await self.router.call(method, request, read.timeout, read.needs_primary, read.preference)
         except (PositionAbandoned, WrongCluster):
             self.forget(request.options.token)
             raise
         if response.token != self._token:
-            self.note(position_of(response.read_position), response.token)
+            self.note(position_of(response.position if method == "Kv/Txn" else response.read_position), response.token)
         return response
+
+    async def read_many(self, keys: list[bytes], read: Read) -> kv.TxnResponse:
+        request = kv.TxnRequest(txn=_inputs.txn((), map(step.get, keys), ()), options=read.options)
+        return cast(kv.TxnResponse, await self.read("Kv/Txn", request, read))
 
     async def write(
         self,
@@ -160,6 +187,10 @@ class Session:
             if _inputs.can_write(txn):
                 raise
             raise unknown.__cause__ or unknown from None
+
+    async def resolve(self, unknown: OutcomeUnknown, timeout: float) -> Outcome:
+        request = messages_of(unknown.method)[0].FromString(unknown.request)
+        return self.outcome(await self.router.write(unknown.method, request, timeout, unknown.sent_at))
 
     def outcome(self, response: Any) -> Outcome:
         outcome = outcome_of(response)

@@ -5,17 +5,20 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
+from contextlib import suppress
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from typing_extensions import Self
 
 from . import _inputs
+from ._confirmer import Confirmer
 from ._inputs import Range, Time
-from ._results import Commit, Entry, Position, commit_of, entry_of, position_of
-from ._session import Read, Session, time_left
+from ._results import Commit, Entry, Position, commit_of, entries_of, position_of
+from ._session import GRACE_TIME, Read, Session, time_left
 from ._transport.forks import is_forked
-from ._transport.router import Stream
-from .errors import InvalidArgument, PositionAbandoned, Refused, Unauthenticated, Unavailable, WrongCluster
+from ._transport.router import QUIET_TIME, Stream
+from .errors import Error, InvalidArgument, PositionAbandoned, Refused, Unauthenticated, Unavailable, WrongCluster
 from .v1 import kv_pb2 as kv
 from .v1 import slot_pb2
 
@@ -34,6 +37,8 @@ class Feed(ABC, Generic[T]):
 
     _method: str
     _is_endless = True
+    _preference = "primary"
+    _may_be_quiet = False
 
     def __init__(self, session: Session, request: Any, timeout: float, needs_primary: bool) -> None:
         self._session = session
@@ -58,9 +63,11 @@ class Feed(ABC, Generic[T]):
         deadline = min(deadline, time.monotonic() + self._timeout)
         try:
             self._stream, first = await self._session.router.open(
-                self._method, self._request, deadline, self._needs_primary
+                self._method, self._request, deadline, self._needs_primary, self._preference, self._may_be_quiet
             )
+            is_whole = self._stream is None
             self._take(first)
+            self._has_ended |= is_whole
         except BaseException:
             self._disconnect()
             raise
@@ -89,7 +96,7 @@ class Feed(ABC, Generic[T]):
             pause = min(pause * 2, PAUSE_MAX)
 
     async def _read(self, stream: Stream, until: float) -> None:
-        silent_at = time.monotonic() + self._silence_max
+        silent_at = time.monotonic() + self._silence_max + (QUIET_TIME if self._may_be_quiet and stream.is_quiet else 0)
         try:
             message = await stream.read(min(until, silent_at))
             if message is not None:
@@ -139,11 +146,15 @@ class Feed(ABC, Generic[T]):
         self.close()
 
 
-class Scan(Feed[Entry]):
-    """The entries of a range, all read at `position`."""
+class Pages(Feed[T]):
+    """A scan, whatever it makes of its entries."""
 
     _method = "Kv/Scan"
     _is_endless = False
+    _token = b""
+
+    @abstractmethod
+    def _convert(self, entries: Any) -> list[T]: ...
 
     @classmethod
     async def _begin(
@@ -159,8 +170,10 @@ class Scan(Feed[Entry]):
         request = kv.ScanRequest(
             start=keys.start, end=keys.end, limit=limit, reverse=reverse, keys_only=keys_only, options=read.options
         )
+        scan = cls(session, request, read.timeout, read.needs_primary)
+        scan._preference = read.preference
         try:
-            return await cls(session, request, read.timeout, read.needs_primary)._open()
+            return await scan._open()
         except (PositionAbandoned, WrongCluster):
             session.forget(request.options.token)
             raise
@@ -170,25 +183,32 @@ class Scan(Feed[Entry]):
         if request.reverse and not message.reverse:
             raise Refused("the server is too old for a reverse scan; update it")
         self.position = position_of(message.read_position)
-        self._session.note(self.position, message.token)
-        request.options.CopyFrom(kv.ReadOptions(consistency=kv.CONSISTENCY_AT, at=message.read_position))
-        self._needs_primary = False
-        if not message.entries:
+        self._token = message.token
+        self._session.note(self.position, self._token)
+        entries = self._convert(message.entries)
+        count = len(entries)
+        if self._stream is None:
+            # No message follows.
+            self._items += entries
             return
 
-        entries = [entry_of(entry.key, entry) for entry in message.entries]
-        count = len(entries)
+        request.options.CopyFrom(kv.ReadOptions(consistency=kv.CONSISTENCY_AT, at=message.read_position))
+        self._needs_primary = False
+        if not entries:
+            return
+
+        last = message.entries[-1].key
         self._items += entries
         if request.reverse:
-            request.end = entries[-1].key
+            request.end = last
         else:
-            request.start = entries[-1].key + b"\0"
+            request.start = last + b"\0"
         if request.limit:
             request.limit -= count
             self._has_ended |= request.limit == 0
 
-    async def _rest(self, deadline: float) -> list[Entry]:
-        entries: list[Entry] = []
+    async def _rest(self, deadline: float) -> list[T]:
+        entries: list[T] = []
         async with self:
             while True:
                 entries += self._items
@@ -197,6 +217,13 @@ class Scan(Feed[Entry]):
                     return entries
                 time_left(deadline)
                 await self._receive(deadline, deadline)
+
+
+class Scan(Pages[Entry]):
+    """The entries of a range, all read at `position`."""
+
+    def _convert(self, entries: Any) -> list[Entry]:
+        return entries_of(entries)
 
 
 class _Fetch:
@@ -274,13 +301,17 @@ class Watch(Commits):
 
     _method = "Kv/Watch"
 
-    def __init__(self, session: Session, keys: list[kv.Keys], after: Position, progress: bool = False) -> None:
-        super().__init__(session, kv.WatchRequest(keys=keys, after=_inputs.position(after)), session.timeout(), False)
+    def __init__(
+        self, session: Session, keys: list[kv.Keys], after: Position, progress: bool = False, previous: bool = False
+    ) -> None:
+        request = kv.WatchRequest(keys=keys, after=_inputs.position(after), return_previous=previous)
+        super().__init__(session, request, session.timeout(), False)
         self._progress = progress
+        self._may_be_quiet = not progress
         self.position = after
 
     def _take(self, message: kv.WatchResponse) -> None:
-        commit = commit_of(message)
+        commit = commit_of(message, self._request.return_previous)
         if not commit.changes and commit.position < self.position:
             # The node has not reached the position of the watch yet.
             return
@@ -292,7 +323,7 @@ class Watch(Commits):
         self._request.after.CopyFrom(message.position)
 
     async def _has_changed(self, until: float, deadline: float) -> bool:
-        """Waits for one message, which takes about a second at most."""
+        """Waits for one message, which may only report progress."""
         await self._receive(until, deadline)
         return bool(self._items)
 
@@ -305,6 +336,19 @@ class Consumer(Commits):
     """
 
     _method = "Slots/Consume"
+
+    def __init__(self, session: Session, request: slot_pb2.ConsumeRequest) -> None:
+        super().__init__(session, request, session.timeout(), True)
+        self._confirmer = Confirmer(session.runtime, session.confirming, partial(_advance, session, request))
+
+    async def __anext__(self) -> Commit:
+        self._confirmer.check()
+        return await super().__anext__()
+
+    async def poll(self, timeout: Time) -> Commit | None:
+        """The next commit; None if none comes within `timeout`, or after `close`. The stream stays open."""
+        self._confirmer.check()
+        return await super().poll(timeout)
 
     def _take(self, message: slot_pb2.ConsumeResponse) -> None:
         if message.kind == slot_pb2.SLOT_KIND_PHYSICAL:
@@ -323,14 +367,41 @@ class Consumer(Commits):
             self._items += commits
         self._request.after.CopyFrom(message.position)
 
-    async def confirm(self, position: Position | None = None) -> None:
-        """Releases the commits up to `position`, by default all that have been returned."""
-        confirmed = _inputs.position(self.position if position is None else position)
-        if confirmed.lsn > self.position.lsn:
+    async def confirm(self, position: Position | None = None, *, wait: bool = False) -> None:
+        """Releases the commits up to `position`, by default all that have been returned.
+
+        Without `wait`, the confirmation is stored in the background, and the next call raises its failure.
+        """
+        position = self.position if position is None else _inputs.typed("a position", position, Position)
+        if position.lsn > self.position.lsn:
             raise InvalidArgument(f"cannot confirm {position}; the consumer has only returned {self.position}")
 
-        slot = self._request
-        request = slot_pb2.AdvanceSlotRequest(
-            name=slot.name, position=confirmed, consumer=slot.consumer, system_id=slot.system_id
-        )
-        await self._session.router.write("Slots/AdvanceSlot", request, self._timeout)
+        self._session.locator.check()
+        self._confirmer.check()
+        await (self._confirmer.store if wait else self._confirmer.store_later)(position, self._timeout)
+
+    async def __aexit__(self, kind: object = None, *_: object) -> None:
+        """Stores the last confirmation, and frees the slot. An exception does not wait long for that."""
+        if is_forked():
+            return self.close()
+
+        grace_time = min(self._timeout, GRACE_TIME)
+        try:
+            await self._confirmer.store_last(self._timeout if kind is None else grace_time)
+        except Error:
+            if kind is None:
+                raise
+        finally:
+            self.close()
+
+        # Otherwise the slot is free as soon as the node notices the end of the stream.
+        with suppress(Error):
+            request = slot_pb2.ReleaseSlotRequest(name=self._request.name, consumer=self._request.consumer)
+            await self._session.router.call("Slots/ReleaseSlot", request, grace_time)
+
+
+async def _advance(session: Session, slot: slot_pb2.ConsumeRequest, position: Position, timeout: float) -> None:
+    request = slot_pb2.AdvanceSlotRequest(
+        name=slot.name, position=_inputs.position(position), consumer=slot.consumer, system_id=slot.system_id
+    )
+    await session.router.write("Slots/AdvanceSlot", request, timeout)

@@ -34,6 +34,9 @@ async def with_asyncio() -> None:
         assert await db.get("k") == b"v"
         with pytest.raises(understudy.errors.Refused):
             await db.increment("k")
+        for _ in range(99):
+            await db.get("k")
+        assert sum(span.name.endswith("Kv/Get") for span in exporter.get_finished_spans()) == 100
 
 
 if sys.argv[1] == "greenlets":

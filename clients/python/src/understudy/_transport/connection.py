@@ -45,18 +45,40 @@ class Connection:
             call = self._start(method, False, request, headers, deadline - time.monotonic())
             return await self._runtime.answer(call, self._calls)
         except grpc.RpcError as failure:
-            raise await self._failed(failure) from None
+            raise await self.failed(failure) from None
 
     def open(self, method: str, request: bytes, headers: Headers) -> Any:
         call = self._start(method, True, request, headers, None)
         self.streams[id(call)] = call
         return call
 
+    async def open_pipeline(self, headers: Headers) -> Any:
+        """Returns when the node has accepted the stream. Only for asyncio."""
+        channel = self._channel
+        # Interceptors would not see the calls in a stream.
+        if self.is_closed or tracing.interceptor_lists(channel):
+            raise Unavailable(f"the connection to {self._address} takes no pipeline")
+
+        method = channel.stream_stream("/understudy.v1.Pipeline/Run", None, messages_of("Pipeline/Run")[1].FromString)
+        call = self._runtime.start(method, True, None, metadata=headers)
+        self.streams[id(call)] = call
+        try:
+            await call.wait_for_connection()
+            if not await call.initial_metadata():
+                # A refusal has only trailers.
+                await call.read()
+        except grpc.RpcError as failure:
+            raise await self.failed(failure) from None
+        except BaseException:
+            call.cancel()
+            raise
+        return call
+
     async def read(self, call: Any) -> Any:
         try:
             return await self._runtime.read(call)
         except grpc.RpcError as failure:
-            raise await self._failed(failure) from None
+            raise await self.failed(failure) from None
 
     async def close(self) -> None:
         """Ends the calls in progress with `NoAnswer`."""
@@ -96,7 +118,7 @@ class Connection:
                 raise NoAnswer(f"the connection to {self._address} was closed") from None
             raise
 
-    async def _failed(self, failure: grpc.RpcError) -> Error:
+    async def failed(self, failure: grpc.RpcError) -> Error:
         error = error_of(self._address, failure)
         if failure.code() == grpc.StatusCode.UNAVAILABLE and not error.reason:
             # A new channel connects at once, while this one would back off.

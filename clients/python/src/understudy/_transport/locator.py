@@ -5,11 +5,14 @@ any node that answers, which may forward them. The nodes are asked for their sta
 each one separately, so that a dead node delays no other.
 
 A frozen primary fails no call. A watchdog therefore looks for another primary while an answer is overdue, and then
-closes the connections of the waiting calls, which makes them retry.
+closes the connections of the waiting calls, which makes them retry. Quiet streams have no messages that could be
+overdue, so one probe in each second stands for all of them at a node.
 """
 
 import copy
+import itertools
 import math
+import random
 import threading
 import time
 from collections.abc import Callable
@@ -17,12 +20,14 @@ from dataclasses import dataclass
 from functools import partial
 
 from ..errors import Error, NotPrimary, Refused, Unavailable, UsageError, WrongCluster
-from ..v1.cluster_pb2 import MEMBER_STATE_DELAYED, StatusResponse
+from ..v1.cluster_pb2 import MEMBER_STATE_DELAYED, MEMBER_STATE_STREAMING, StatusResponse
 from .clusters import Clusters
 from .node import Lane, Node
 from .runtime import Runtime, finish
 from .security import Account
 
+ANSWER_TIME = 0.2
+"""An answer is overdue shortly before the earliest failover that silence can cause."""
 PROBE_TIMEOUT = 5.0
 INLINE_PROBE_TIMEOUT = 1.0
 """Without threads, the caller probes one node after another."""
@@ -34,6 +39,10 @@ SILENCE = 0.5
 """Calls neither wait for a node nor try it if its probe takes longer."""
 ROLE_VALID = 0.25
 """A slow call causes no probes for this time after the primary has confirmed its role."""
+PULSE_INTERVAL = 1.0
+"""Between two probes of a node with quiet streams."""
+PULSE_TIME = 0.3
+"""Such a probe is overdue after this time."""
 TICK = 0.05
 IDLE_TICKS_MAX = 20
 
@@ -51,6 +60,7 @@ class _Report:
     """When the probe began that was answered last."""
     is_asked: bool = False
     refused_forwarding_at: float = -math.inf
+    failed_at: float = -math.inf
 
     def is_silent(self, now: float) -> bool:
         return self.is_asked and now > self.asked_at + SILENCE
@@ -67,6 +77,10 @@ class Wait:
     overdue_at: float
     deadline: float
     cancel: Callable[[], object] | None = None
+    is_replica: bool = False
+    """The call has chosen this node, so it leaves only if the node is silent."""
+    quiet_in: str | None = None
+    """The cluster of a quiet stream. Its `overdue_at` is the time after which it certainly has no backlog."""
 
 
 class Locator:
@@ -77,13 +91,20 @@ class Locator:
         self._discover = discover
         # Nothing is awaited while this mutex is held. It is reentrant, because a signal handler may use the client.
         self._mutex = threading.RLock()
-        self._reports = {address: _Report(Node(runtime, account, address)) for address in seeds}
+        # Clients with the same endpoints should not all choose the same standby.
+        shuffled = random.sample(seeds, len(seeds))
+        self._reports = {address: _Report(Node(runtime, account, address)) for address in shuffled}
+        self._turns = itertools.count()
+        self._readers: dict[str, tuple[float, list[Node]]] = {}
+        """For each read preference: until when its nodes are valid, and those."""
         self._clusters = Clusters()
         self._conflict_at: float | None = None
         self._newest = StatusResponse()
         self._primary: _Report | None = None
         self._has_overview = False
         self._waits: set[Wait] = set()
+        self._quiet: set[Wait] = set()
+        self._pulsed: set[Node] = set()
         self._is_watching = False
         self._fatal: Error | None = None
 
@@ -127,6 +148,32 @@ class Locator:
         self._ask(REFRESH_INTERVAL if chosen else SEARCH_INTERVAL)
         return chosen.node if chosen else None
 
+    def choose_reader(self, preference: str, now: float) -> Node | None:
+        """The next of the nodes that a read prefers. Call it after `choose` has found a node."""
+        valid_until, nodes = self._readers.get(preference, (-math.inf, []))
+        if now >= valid_until:
+            with self._mutex:
+                nodes = self._preferred(preference, now)
+                self._readers[preference] = (now + TICK, nodes)
+            self._ask(REFRESH_INTERVAL)
+        return nodes[next(self._turns) % len(nodes)] if nodes else None
+
+    def _preferred(self, preference: str, now: float) -> list[Node]:
+        standbys = {member.name for member in self._newest.members if member.state == MEMBER_STATE_STREAMING}
+        nodes = []
+        for address, report in self._reports.items():
+            if report.status is None or report.is_silent(now) or now < report.failed_at + REFRESH_INTERVAL:
+                continue
+            if preference == "endpoints":
+                is_preferred = address in self._seeds
+            elif report is self._primary:
+                is_preferred = preference == "any"
+            else:
+                is_preferred = report.status.answered_by in standbys
+            if is_preferred:
+                nodes.append(report.node)
+        return nodes
+
     def is_stand_in(self, node: Node) -> bool:
         """Whether `node` is not the primary, and the client has other nodes to ask."""
         primary = self._primary
@@ -165,6 +212,8 @@ class Locator:
                 self._follow_choice()
             report.status = None
             report.error = error
+            report.failed_at = time.monotonic()
+            self._readers.clear()
 
         if is_misdirected:
             # A load balancer or a host name may lead a new connection to the primary.
@@ -174,7 +223,7 @@ class Locator:
     def why_none(self) -> Unavailable:
         causes = []
         with self._mutex:
-            for address, report in self._reports.items():
+            for address, report in sorted(self._reports.items()):
                 if status := report.status:
                     cause = status.fenced or status.not_writable_reason or f"the primary is at {status.primary_address}"
                 else:
@@ -184,13 +233,17 @@ class Locator:
 
     def begin(self, wait: Wait) -> None:
         with self._mutex:
-            self._waits.add(wait)
+            if wait.quiet_in is not None:
+                self._quiet.add(wait)
+            if wait.quiet_in is None or wait.deadline < time.monotonic() + 2 * PULSE_INTERVAL:
+                self._waits.add(wait)
             if not self._is_watching:
                 self._is_watching = self._runtime.spawn(self._watch(), partial(setattr, self, "_is_watching", False))
 
     def end(self, wait: Wait) -> None:
         with self._mutex:
             self._waits.discard(wait)
+            self._quiet.discard(wait)
 
     async def close(self) -> None:
         with self._mutex:
@@ -285,6 +338,7 @@ class Locator:
 
         self._newest = StatusResponse()
         self._primary = None
+        self._readers.clear()
         for report in self._reports.values():
             report.status = None
 
@@ -326,12 +380,13 @@ class Locator:
 
     async def _watch(self) -> None:
         idle_ticks = 0
+        swept_at = -math.inf
         stopped = self._runtime.event()
         while not self._fatal:
             await self._runtime.wait(stopped, TICK)
             with self._mutex:
                 waits = list(self._waits)
-                idle_ticks = 0 if waits else idle_ticks + 1
+                idle_ticks = 0 if waits or self._quiet else idle_ticks + 1
                 if idle_ticks > IDLE_TICKS_MAX:
                     self._is_watching = False
                     return
@@ -344,16 +399,43 @@ class Locator:
                     if wait.cancel:
                         wait.cancel()
 
+            if now >= swept_at + PULSE_INTERVAL:
+                swept_at = now
+                self._sweep_quiet(now)
+
             primary = self._primary
             is_confirmed = primary and now < primary.answered_at + ROLE_VALID
-            if not is_confirmed and any(now >= wait.overdue_at for wait in waits):
+            if not is_confirmed and self._overdue(now):
                 self._ask(SEARCH_INTERVAL)
+
+    def _sweep_quiet(self, now: float) -> None:
+        """There may be thousands of quiet streams, so each tick looks only at those whose deadline is near."""
+        system_id = self.system_id
+        with self._mutex:
+            waits = list(self._quiet)
+            self._waits.update(wait for wait in waits if wait.deadline < now + 2 * PULSE_INTERVAL)
+            self._pulsed = {wait.node for wait in waits}
+            reports = [report for report in self._reports.values() if report.node in self._pulsed]
+
+        for wait in waits:
+            if wait.quiet_in != system_id and now >= wait.overdue_at and wait.cancel:
+                wait.cancel()
+        for report in reports:
+            self._ask(TICK, only=report)
+        if waits:
+            self.look_for_move()
+
+    def _overdue(self, now: float) -> list[Wait]:
+        with self._mutex:
+            waits = [wait for wait in list(self._waits) if now >= wait.overdue_at and wait.quiet_in is None]
+            late = [report for report in self._reports.values() if report.is_asked and report.node in self._pulsed]
+        return waits + [Wait(report.node, 0, math.inf) for report in late if now > report.asked_at + PULSE_TIME]
 
     async def _abandon_overdue(self) -> None:
         now = time.monotonic()
         with self._mutex:
-            if self._primary is None:
-                return
-            nodes = {wait.node for wait in self._waits if now >= wait.overdue_at} - {self._primary.node}
-        for node in nodes:
+            primary = self._primary
+            silent = {report.node for report in self._reports.values() if report.is_silent(now)}
+            waits = [wait for wait in self._overdue(now) if (wait.node in silent if wait.is_replica else primary)]
+        for node in {wait.node for wait in waits} - {primary and primary.node}:
             await node.disconnect()

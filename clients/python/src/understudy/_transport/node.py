@@ -38,32 +38,39 @@ class Node:
         self._runtime = runtime
         self._account = account
         self._is_private = account.may_send_secrets(address)
+        self._can_log_in = account.security.password is not None and self._is_private
         self._mutex = threading.RLock()
         self._lanes: dict[Lane, list[Connection]] = {}
         self._is_retired = False
         # Members accept the same token, but a standby of the archive and another cluster have other keys.
-        self._token = account.token
+        self.token = account.token
         self._login: object = None
         self._refusal: tuple[float, Refused] | None = None
+
+    def is_current(self, token: Token, now: float) -> bool:
+        """Whether a call would be sent with `token`."""
+        # After a refused login the node decides, because it may not need a user yet.
+        return token is self.token and (not self._can_log_in or now < token.renew_at or self._refusal is not None)
+
+    def has_many_streams(self) -> bool:
+        return sum(len(connection.streams) for connection in self._lanes.get(Lane.STREAMS, ())) >= STREAMS_MAX
 
     async def attempt(self, lane: Lane, send: Send[T], deadline: float) -> T:
         account = self._account
         connection = self._connection(lane)
-        can_log_in = account.security.password is not None and self._is_private
-        # After a refused login the node decides, because it may not need a user yet.
-        if can_log_in and not self._refusal and time.monotonic() >= self._token.renew_at:
-            await self._log_in(connection, self._token, deadline, may_borrow=True)
+        if not self.is_current(self.token, time.monotonic()):
+            await self._log_in(connection, self.token, deadline, may_borrow=True)
 
         is_retry = False
         while True:
-            token = self._token
+            token = self.token
             try:
                 return await send(connection, self._headers(token))
             except Unauthenticated as error:
                 if not self._is_private and (account.security.password or token.text):
                     message = f"no password or token goes to {self.address} without TLS; give a CA, or allow cleartext"
                     raise Unauthenticated(message, error.reason) from None
-                if not can_log_in or (is_retry and token.issuer == self.address):
+                if not self._can_log_in or (is_retry and token.issuer == self.address):
                     raise
 
             if refusal := await self._log_in(connection, token, deadline, may_borrow=not is_retry):
@@ -129,10 +136,10 @@ class Node:
         account = self._account
         now = time.monotonic()
         try:
-            if self._token is not old:
+            if self.token is not old:
                 return None
             if may_borrow and account.token is not old and now < account.token.renew_at:
-                self._token = account.token
+                self.token = account.token
                 return None
             if self._refusal and now < self._refusal[0]:
                 return self._refusal[1]
@@ -140,7 +147,7 @@ class Node:
             request = LoginRequest(user=account.security.user, password=account.security.password)
             response = await connection.call("Access/Login", request.SerializeToString(), [], deadline)
             renew_at = now + response.valid_for.ToMilliseconds() / 1000 * 2 / 3
-            self._token = account.token = Token(response.token, renew_at, self.address)
+            self.token = account.token = Token(response.token, renew_at, self.address)
             self._refusal = None
             return None
         except Error as error:

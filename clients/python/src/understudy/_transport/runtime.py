@@ -104,7 +104,7 @@ class Threads:
             return _channel(grpc, target, tls, options)
         return _channel(grpc, target, tls, [*options, *InlineStream.options()])
 
-    def start(self, method: Any, is_stream: bool, request: bytes, **options: Any) -> Any:
+    def start(self, method: Any, is_stream: bool, request: bytes | None, **options: Any) -> Any:
         """Returns a call for `answer`, or a stream for `read`."""
         try:
             if greenlets.are_in_use():
@@ -194,7 +194,7 @@ class Tasks:
         forks.asyncio_objects.add(channel)
         return channel
 
-    def start(self, method: Any, is_stream: bool, request: bytes, **options: Any) -> Any:
+    def start(self, method: Any, is_stream: bool, request: bytes | None, **options: Any) -> Any:
         call = method(request, **options)
         forks.asyncio_objects.add(call)
         return call

@@ -6,7 +6,7 @@ from typing import Any
 
 import grpc
 
-PERIODIC = frozenset({"Cluster/Status", "Leases/KeepAlive", "Slots/AdvanceSlot"})
+PERIODIC = frozenset({"Cluster/Status", "Leases/KeepAlive", "Leases/KeepAliveMany", "Slots/AdvanceSlot"})
 """These calls would flood a collector."""
 
 
@@ -21,11 +21,15 @@ def headers() -> list[tuple[str, str]]:
     return [parent, ("tracestate", span.trace_state.to_header())] if span.trace_state else [parent]
 
 
+def interceptor_lists(channel: grpc.aio.Channel) -> list[str]:
+    """The names of the attributes that have any."""
+    return [name for name, value in vars(channel).items() if name.endswith("_interceptors") and value]
+
+
 def without_interceptors(channel: Any) -> Any:
     """The same connection without instrumentation, which turns a stream into a generator that cannot be cancelled."""
     if isinstance(channel, grpc.aio.Channel):
-        lists = [name for name, value in vars(channel).items() if name.endswith("_interceptors") and value]
-        if lists:
+        if lists := interceptor_lists(channel):
             channel = copy.copy(channel)
             vars(channel).update({name: [] for name in lists})
         return channel

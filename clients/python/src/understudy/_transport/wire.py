@@ -9,11 +9,11 @@ from google.rpc.status_pb2 import Status
 from grpc import StatusCode
 
 from .. import errors
-from ..v1 import access_pb2, cluster_pb2, kv_pb2, lease_pb2, slot_pb2, two_phase_pb2
+from ..v1 import access_pb2, cluster_pb2, kv_pb2, lease_pb2, pipeline_pb2, slot_pb2, two_phase_pb2
 
 _SERVICES = {
     name: service
-    for module in (access_pb2, cluster_pb2, kv_pb2, lease_pb2, slot_pb2, two_phase_pb2)
+    for module in (access_pb2, cluster_pb2, kv_pb2, lease_pb2, pipeline_pb2, slot_pb2, two_phase_pb2)
     for name, service in module.DESCRIPTOR.services_by_name.items()
 }
 _FINAL_CODES = {
@@ -29,12 +29,19 @@ _FINAL_CODES = {
 # gRPC reports a failed handshake as UNAVAILABLE, and names the cause only in its text.
 _TLS_CAUSES = ("CERTIFICATE_VERIFY_FAILED", "WRONG_VERSION_NUMBER", "Hostname Verification", "not in peer certificate")
 
+_CODES = {code.value[0]: code for code in StatusCode}
+
+NO_ANSWER_IN_TIME = "no answer in time; check that the server runs, or allow more time"
 HISTORY_GONE = (errors.PositionTooOld, errors.WalRemoved, errors.WalDamaged)
 """These refusals concern one node. Another one may keep more history, for example if the first was just seeded."""
 
 
 class NoAnswer(errors.Unavailable):
     """The connection or the deadline ended an attempt, or the reason of the node is unknown to this client."""
+
+
+class Unimplemented(errors.Refused):
+    """The node does not know the method."""
 
 
 class Unconfirmed(errors.OutcomeUnknown, errors.Unavailable):
@@ -62,25 +69,35 @@ def error_of(address: str, failure: Any) -> errors.Error:
         if name == "grpc-status-details-bin":
             for detail in Status.FromString(value).details:
                 detail.Unpack(info)
-    if info.domain == "understudy" and (known := class_of(info.reason)):
-        return known(failure.details(), info.reason, info.metadata)
+    return _error(address, failure.code(), failure.details() or "", info)
 
-    message = f"{address}: {failure.details()}"
-    if failure.code() == StatusCode.UNIMPLEMENTED:
-        return errors.Refused(f"{address} does not know the call; update it, or give the address of its --listen")
-    if failure.code() in _FINAL_CODES:
+
+def error_in(address: str, failure: kv_pb2.CommitFailure) -> errors.Error:
+    """Converts the failure of one call among many."""
+    info = ErrorInfo(domain="understudy", reason=failure.reason, metadata=failure.metadata)
+    return _error(address, _CODES.get(failure.code, StatusCode.UNKNOWN), failure.message, info)
+
+
+def _error(address: str, code: StatusCode, details: str, info: Any) -> errors.Error:
+    if info.domain == "understudy" and (known := class_of(info.reason)):
+        return known(details, info.reason, info.metadata)
+
+    message = f"{address}: {details}"
+    if code == StatusCode.UNIMPLEMENTED:
+        return Unimplemented(f"{address} does not know the call; update it, or give the address of its --listen")
+    if code in _FINAL_CODES:
         return errors.Refused(message, info.reason, info.metadata)
     if any(cause in message for cause in _TLS_CAUSES):
         return errors.TlsError(f"{message}; check that the server has TLS, its CA, and the host in its certificate")
     if not info.reason:
-        message = f"{address}: {_explain(failure.code(), failure.details() or '')}"
+        message = f"{address}: {_explain(code, details)}"
     return NoAnswer(message, info.reason, info.metadata)
 
 
 def _explain(code: StatusCode, details: str) -> str:
     """Replaces the words of gRPC for the usual failures of a connection."""
     if code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED):
-        return "no answer in time; check that the server runs, or allow more time"
+        return NO_ANSWER_IN_TIME
     if "Connection refused" in details:
         return "the connection was refused; check that the server runs"
     if details.startswith(("Stream removed", "Socket closed", "recvmsg", "sendmsg")):

@@ -1,0 +1,78 @@
+"""Runs the functions of docs/guide/recipes.md."""
+
+import re
+from types import SimpleNamespace
+
+import pytest
+from support import ROOT
+
+from understudy import prefix
+from understudy.tuples import pack
+
+
+class DiedError(Exception):
+    pass
+
+
+@pytest.fixture
+def recipes(db):
+    page = {}
+    exec("\n".join(re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide/recipes.md").read_text(), re.DOTALL)), page)
+    with page["db"]:
+        yield SimpleNamespace(**page)
+    db.drop_slot("mail")
+
+
+def add(db, recipes, email, city):
+    return db.transact(lambda tx: recipes.add_user(tx, email, city))
+
+
+def test_the_indexes_are_unique_and_find_by_city(db, recipes):
+    assert [add(db, recipes, email, city) for email, city in ("ax", "by", "cx")] == [1, 2, 3]
+    with pytest.raises(ValueError, match="taken"):
+        add(db, recipes, "a", "z")
+    assert [user["email"] for user in recipes.users_in("x")] == ["a", "c"]
+    assert recipes.users_in("z") == []
+
+
+def test_the_queue_delivers_again_only_after_its_worker_has_died(db, recipes):
+    handled = []
+
+    def die(job):
+        recipes.work_off(handled.append)
+        raise DiedError
+
+    for number in (1, 2):
+        db.put(pack(("job", number)), str(number))
+    with pytest.raises(DiedError):
+        recipes.work_off(die)
+    assert handled == [b"2"]
+    recipes.work_off(handled.append)
+    assert handled == [b"2", b"1"]
+
+
+def test_the_outbox_repeats_only_what_was_not_sent(db, recipes):
+    tried = []
+
+    def send(email):
+        tried.append(email)
+        if len(tried) in (2, 4):
+            raise DiedError
+
+    for email in "abc":
+        add(db, recipes, email, "x")
+    for _ in range(2):
+        with pytest.raises(DiedError):
+            recipes.relay(send)
+    assert tried == [b"a", b"b", b"b", b"c"]
+
+
+def test_the_cache_follows(db, recipes):
+    db.put("price/tea", "3")
+    copies = recipes.follow(prefix("price/"))
+    assert next(copies) == {b"price/tea": b"3"}
+    db.put("price/pot", "9")
+    db.delete("price/tea")
+    assert next(copies) == {b"price/tea": b"3", b"price/pot": b"9"}
+    assert next(copies) == {b"price/pot": b"9"}
+    copies.close()
