@@ -1,105 +1,113 @@
-# Alerts for Prometheus. `page` needs somebody now, `ticket` this week.
+# Alerts for Prometheus. `page` needs somebody now, `ticket` this week. The target label `cluster` keeps clusters apart.
 groups:
   - name: understudy
     rules:
       - alert: UnderstudyNoWrites
-        expr: max(understudy_writable) == 0 or absent(understudy_writable)
+        # The other lines: no node of a cluster answers, or there are no targets.
+        expr: >-
+          max by (cluster) (understudy_writable) == 0
+          or (max by (cluster) (up{job="understudy"}) unless on (cluster) understudy_writable)
+          or (absent(understudy_writable) and on (cluster) absent(up{job="understudy"}))
         for: 30s
         labels: {severity: page}
         annotations: {summary: "The cluster accepts no writes", what_to_do: "understudy why"}
+      - alert: UnderstudyFrequentElections
+        expr: max by (cluster) (changes(understudy_timeline[10m])) > 5
+        labels: {severity: page}
+        annotations: {summary: "The primary keeps changing, and each election pauses the writes", what_to_do: "understudy history; if the primaries were only slow, check their CPU, disk and network, or raise primary_timeout"}
       - alert: UnderstudyNodeDown
         expr: up{job="understudy"} == 0
         for: 2m
         labels: {severity: page}
         annotations: {summary: "{{ $labels.instance }} does not answer", what_to_do: "Start it, or replace it: docs/operate/members.md"}
       - alert: UnderstudyMemberOut
-        expr: avg by (member) (sum by (instance, member) (understudy_member_state{state=~"unreachable|stays_out"})) >= 0.5
+        expr: avg by (cluster, member) (sum by (cluster, instance, member) (understudy_member_state{state=~"unreachable|stays_out"})) >= 0.5
         for: 2m
         labels: {severity: page}
         annotations: {summary: "{{ $labels.member }} does not take part", what_to_do: "understudy doctor"}
       - alert: UnderstudyMemberHandicapped
-        expr: max by (member, handicap) (understudy_member_handicap{handicap=~"applier_stalled|behind_in_raft|unreachable"}) == 1
+        expr: max by (cluster, member, handicap) (understudy_member_handicap{handicap=~"applier_stalled|behind_in_raft|unreachable"}) == 1
         for: 2m
         labels: {severity: page}
         annotations: {summary: "{{ $labels.member }} runs, but is not healthy: {{ $labels.handicap }}", what_to_do: "understudy doctor"}
       - alert: UnderstudyDataDiffers
-        expr: max by (member) (understudy_verify_differs) == 1
+        expr: max by (cluster, member) (understudy_verify_differs) == 1
         labels: {severity: page}
         annotations: {summary: "The data of {{ $labels.member }} differs from that of other members", what_to_do: "understudy verify"}
       - alert: UnderstudyNoSyncStandby
         # A sole voter with non-voters never has one.
         expr: >-
-          max(understudy_sync_standbys and on (instance) understudy_role{role="primary"} == 1) == 0
-          unless (count(max by (member) (understudy_member_non_voter) == 0) == 1 and max(understudy_member_non_voter) == 1)
+          max by (cluster) (understudy_sync_standbys and on (cluster, instance) understudy_role{role="primary"} == 1) == 0
+          unless (count by (cluster) (max by (cluster, member) (understudy_member_non_voter) == 0) == 1 and max by (cluster) (understudy_member_non_voter) == 1)
         for: 5m
         labels: {severity: page}
         annotations: {summary: "Only the primary has the last commits", what_to_do: "understudy sync"}
       - alert: UnderstudyFailoverPaused
-        expr: max(understudy_failover_paused) == 1
+        expr: max by (cluster) (understudy_failover_paused) == 1
         for: 1h
         labels: {severity: ticket}
         annotations: {summary: "A failed primary would not be replaced", what_to_do: "After the maintenance: understudy resume --expect-cluster ID"}
       - alert: UnderstudyCommitsWait
-        expr: max(understudy_commits_waiting_oldest_seconds) > 5
+        expr: max by (cluster) (understudy_commits_waiting_oldest_seconds) > 5
         for: 30s
         labels: {severity: page}
         annotations: {summary: "Commits wait for standbys", what_to_do: "understudy sync waiting"}
       - alert: UnderstudyPreparedTransactionOld
-        expr: max(understudy_prepared_oldest_seconds) > 600
+        expr: max by (cluster) (understudy_prepared_oldest_seconds) > 600
         labels: {severity: page}
         annotations: {summary: "A prepared transaction is not finished, so its keys cannot be written", what_to_do: "understudy prepared list"}
       - alert: UnderstudyDiskNearlyFull
-        expr: min by (member) (understudy_member_disk_free_bytes / understudy_member_disk_reserve_bytes) < 2
+        expr: min by (cluster, member) (understudy_member_disk_free_bytes / understudy_member_disk_reserve_bytes) < 2
         for: 5m
         labels: {severity: page}
         annotations: {summary: "The disk of {{ $labels.member }} is nearly full", what_to_do: "Free some space: below 1, writes are refused"}
       - alert: UnderstudyDiskHangs
-        expr: max by (member) (understudy_member_flush_stuck_seconds) > 1
+        expr: max by (cluster, member) (understudy_member_flush_stuck_seconds) > 1
         for: 30s
         labels: {severity: page}
         annotations: {summary: "The disk of {{ $labels.member }} does not finish its writes", what_to_do: "Check the disk"}
       - alert: UnderstudyStandbyBehind
-        expr: max by (member) (understudy_member_lag_bytes) > 64 * 1024 * 1024 unless on (member) understudy_member_data_age_seconds
+        expr: max by (cluster, member) (understudy_member_lag_bytes) > 64 * 1024 * 1024 unless on (cluster, member) understudy_member_data_age_seconds
         for: 5m
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.member }} is {{ $value | humanize1024 }}B behind", what_to_do: "understudy replication"}
       - alert: UnderstudySlotNearlyLost
-        expr: max by (slot) (understudy_slot_at_risk) == 1
+        expr: max by (cluster, slot) (understudy_slot_at_risk) == 1
         for: 1m
         labels: {severity: page}
         annotations: {summary: "Slot {{ $labels.slot }} needs most of the WAL that can be kept for it", what_to_do: "Let its consumer catch up, or raise max_slot_wal_keep_size"}
       - alert: UnderstudySlotLost
-        expr: max by (slot) (understudy_slot_wal_status{wal_status="lost"}) == 1
+        expr: max by (cluster, slot) (understudy_slot_wal_status{wal_status="lost"}) == 1
         labels: {severity: ticket}
         annotations: {summary: "Slot {{ $labels.slot }} is lost", what_to_do: "understudy doctor"}
       - alert: UnderstudySubscriptionStuck
-        expr: max by (subscription) (understudy_subscription_state{state=~"waiting|stopped"}) == 1
+        expr: max by (cluster, subscription) (understudy_subscription_state{state=~"waiting|stopped"}) == 1
         for: 5m
         labels: {severity: ticket}
         annotations: {summary: "Subscription {{ $labels.subscription }} waits or has stopped", what_to_do: "understudy subscription list"}
       - alert: UnderstudyNotArchived
-        expr: max(understudy_archive_failing) == 1
+        expr: max by (cluster) (understudy_archive_failing) == 1
         for: 10m
         labels: {severity: page}
         annotations: {summary: "WAL cannot be archived, so the disks fill up", what_to_do: "understudy status"}
       - alert: UnderstudyNoRecentBackup
         # The last line: WAL is archived into a repository, but there is no backup yet, so nothing can be restored.
         expr: >
-          time() - max(understudy_backup_time_seconds) > 7 * 86400
-          or max(understudy_backup_failures) > 0
-          or (max(understudy_archive_failing) unless max(understudy_backup_time_seconds) unless max(understudy_archive_by_command) == 1)
+          time() - max by (cluster) (understudy_backup_time_seconds) > 7 * 86400
+          or max by (cluster) (understudy_backup_failures) > 0
+          or (max by (cluster) (understudy_archive_failing) unless max by (cluster) (understudy_backup_time_seconds) unless max by (cluster) (understudy_archive_by_command) == 1)
         for: 1h
         labels: {severity: ticket}
         annotations: {summary: "There is no recent base backup", what_to_do: "understudy backup create --expect-cluster ID"}
       - alert: UnderstudyRepositoryFailing
-        expr: max(understudy_repository_failing) == 1
+        expr: max by (cluster) (understudy_repository_failing) == 1
         # The primary repairs most faults within minutes.
         for: 1h
         labels: {severity: page}
         annotations: {summary: "The latest commits may not be restorable from the repository", what_to_do: "Correct the problem that understudy status names, then: understudy backup create --expect-cluster ID"}
       - alert: UnderstudyRepositoryNotChecked
         # Without verify_interval, only a backup causes a check, so the age is measured from the newest backup.
-        expr: max(understudy_backup_time_seconds) - max(understudy_repository_check_time_seconds) > 7 * 86400
+        expr: max by (cluster) (understudy_backup_time_seconds) - max by (cluster) (understudy_repository_check_time_seconds) > 7 * 86400
         for: 1h
         labels: {severity: ticket}
         annotations: {summary: "Backups are made, but the repository has not been checked for a week", what_to_do: "understudy doctor; set verify_interval for checks between backups"}
@@ -119,7 +127,7 @@ groups:
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} cannot read the claims in its repository, so it would miss a fence", what_to_do: "understudy doctor"}
       - alert: UnderstudyTwoClusters
-        expr: max(understudy_task_failing{task="successor"}) == 1
+        expr: max by (cluster) (understudy_task_failing{task="successor"}) == 1
         labels: {severity: page}
         annotations: {summary: "A cluster was promoted from the data of this one, so both may accept writes", what_to_do: "understudy doctor; docs/operate/sites.md"}
       - alert: UnderstudyArchiveStandbyBehind
@@ -141,7 +149,7 @@ groups:
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} drops log lines", what_to_do: "Check the program or the disk that takes its log"}
       - alert: UnderstudyClientsRefused
-        expr: sum by (instance) (rate(understudy_grpc_connections_refused_total{why="full"}[5m])) > 0
+        expr: sum by (cluster, instance) (rate(understudy_grpc_connections_refused_total{why="full"}[5m])) > 0
         for: 5m
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} has too many clients", what_to_do: "Raise max_connections, or share connections"}

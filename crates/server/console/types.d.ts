@@ -119,6 +119,11 @@ interface Overview {
   timelines: TimelineEntry[];
   user: string;
   may_change: boolean;
+  is_outside: boolean;
+  is_cut_off: boolean;
+  serves_reads: boolean;
+  /** Base64. A node of 0.6.0 does not send them. */
+  granted?: string[];
   monitor: {
     events: ClusterEvent[];
     explain: { summary: string; candidates: { name: string; why_not: string }[] };

@@ -1,7 +1,7 @@
 // The changes that an admin can make. Each says what it will do before it does it.
 
 import { call, CallError, messageOf } from "./calls.js";
-import { nameOf, nearest, poll, primary, withData } from "./cluster.js";
+import { nameOf, noteBackup, nearest, poll, primary, withData } from "./cluster.js";
 import { h, redraw, update } from "./dom.js";
 import { byName, duration } from "./format.js";
 import { button, code, dim, field, note, typed } from "./parts.js";
@@ -143,6 +143,7 @@ export function backUp(repository) {
   ];
   confirm("Back up now", "Back up", describe, async () => {
     await call(node, "backup", { label }, TIMEOUT_MS);
+    noteBackup(nameOf(node));
     return note("good", `The backup of ${nameOf(node)} has begun.`);
   });
 }

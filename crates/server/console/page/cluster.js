@@ -40,6 +40,11 @@ export const cluster = {
    * @type {Map<number, Sample>}
    */
   samples: new Map(),
+  /**
+   * The last backup that has begun, with the first time of the cluster at which this page knew of it.
+   * @type {{ node: string, at: number } | undefined}
+   */
+  begunBackup: undefined,
 };
 
 export const ageMs = () => (cluster.shown ? since(cluster.shown.at) : 0);
@@ -86,10 +91,10 @@ export function nearest() {
   return home && since(home.at) < OLD_MS && !isCutOff ? HOME : (cluster.shown?.node ?? HOME);
 }
 
-/** Like `nearest`, but no witness, and no delayed standby if there is a choice. */
+/** Like `nearest`, but a node that serves reads, and no delayed standby if there is a choice. */
 export function withData() {
   const isCurrent = members().filter((member) => member.role !== "witness" && member.apply_delay_ms === null);
-  const nodes = isCurrent.map(nodeOf);
+  const nodes = isCurrent.map(nodeOf).filter((node) => node && contact(node).answer?.overview.serves_reads !== false);
   return [nearest(), cluster.shown?.node].find((node) => node && nodes.includes(node)) ?? nearest();
 }
 
@@ -170,8 +175,10 @@ function remember({ monitor, status }) {
 /** Shows the fresh answer that knows most. A node that is cut off still describes the past. */
 function choose() {
   /** @param {Answer} answer */
-  const rank = ({ overview: { status }, at }) =>
-    [status.timeline, !!status.election, status.answered_by === status.primary, status.writable, at].map(Number);
+  const rank = ({ overview: { status, is_outside }, at }) =>
+    [!is_outside, status.timeline, !!status.election, status.answered_by === status.primary, status.writable, at].map(
+      Number,
+    );
   /** @type {(one: Answer, other: Answer) => number} */
   const byRank = (one, other) =>
     rank(other)
@@ -180,8 +187,17 @@ function choose() {
   const answers = [...contacts.values()].flatMap(({ answer }) => answer ?? []);
   const [best] = answers.filter(({ at }) => since(at) < LATE_MS).sort(byRank);
   if (!best) return;
+  const isBackingUp = (/** @type {MemberStatus} */ member) => member.backups.length > 0;
+  const before = members().filter(isBackingUp);
   if (best !== cluster.shown) Object.assign(cluster, { shown: best, problem: "" });
+  const begun = members().find((member) => isBackingUp(member) && !before.some(({ name }) => name === member.name));
+  if (begun) noteBackup(begun.name);
   cluster.unwritableSince = best.overview.status.writable ? undefined : (cluster.unwritableSince ?? best.at);
+}
+
+/** @param {string} node The name of a member that has begun a backup. */
+export function noteBackup(node) {
+  cluster.begunBackup = { node, at: Date.parse(cluster.shown?.overview.status.time ?? "") };
 }
 
 /** The outcome of the last backup that a page has started, on any node that this page asks. */

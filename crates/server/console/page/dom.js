@@ -33,15 +33,24 @@ function nodes(child) {
 }
 
 /**
- * Gives `parent` these children. An element is replaced only if its tag or its `data-key` differs.
+ * Gives `parent` these children. An element is replaced only if its tag or its `data-key` differs. One with a
+ * `data-key` stays while others come and go before it.
  * @param {Element} parent
  * @param {Child} children
  */
 export function update(parent, children) {
   const wanted = nodes(children);
+  const keys = new Set(wanted.map(keyOf));
+  const kept = new Set([...parent.childNodes].map(keyOf).filter((key) => key !== undefined && keys.has(key)));
   wanted.forEach((next, index) => {
-    const old = parent.childNodes[index];
-    if (!old) parent.append(next);
+    let old = parent.childNodes[index];
+    while (old && kept.has(keyOf(next)) && keyOf(old) !== keyOf(next)) {
+      kept.delete(keyOf(old));
+      old.remove();
+      old = parent.childNodes[index];
+    }
+    kept.delete(keyOf(next));
+    if (!old || kept.has(keyOf(old))) parent.insertBefore(next, old ?? null);
     else if (old instanceof Text && next instanceof Text) {
       if (old.data !== next.data) old.data = next.data;
     } else if (old instanceof HTMLElement && next instanceof HTMLElement && isSame(old, next)) adopt(old, next);
@@ -49,6 +58,9 @@ export function update(parent, children) {
   });
   while (parent.childNodes.length > wanted.length) parent.lastChild?.remove();
 }
+
+/** @param {Node} node */
+const keyOf = (node) => (node instanceof HTMLElement ? node.dataset.key : undefined);
 
 /** @type {(old: HTMLElement, next: HTMLElement) => boolean} */
 const isSame = (old, next) => old.tagName === next.tagName && old.dataset.key === next.dataset.key;

@@ -2,7 +2,7 @@
 
 import { h, redraw } from "./dom.js";
 import { cut, keyText, toBase64, visible } from "./format.js";
-import { code, field, typed } from "./parts.js";
+import { code, empty, field, typed } from "./parts.js";
 
 export const KEY_CHARS_MAX = 160;
 const CRUMBS_MAX = 12;
@@ -33,6 +33,18 @@ export const folderLink = (view, base64, text = shortName(base64)) =>
 /** @type {(base64: string, text?: Child) => HTMLElement} */
 export const keyLink = (base64, text = shortName(base64)) =>
   h("a", { href: address("keys", { prefix: escaped(base64), key: escaped(base64) }) }, text);
+
+/**
+ * For a user who may read only parts of a prefix, the links to those. Otherwise nothing.
+ * @type {(view: string, overview: Overview, base64: string) => Child}
+ */
+export function grantedFolders(view, { granted = [] }, base64) {
+  const prefix = atob(base64);
+  const inside = granted.filter((grant) => atob(grant).startsWith(prefix));
+  if (inside.length === 0 || granted.some((grant) => prefix.startsWith(atob(grant)))) return undefined;
+  const links = inside.map((grant) => h("li", {}, folderLink(view, grant)));
+  return [h("ul.folders", { "aria-label": "Folders" }, links), empty("You may read only these prefixes.")];
+}
 
 /** @param {string} view */
 export function prefixField(view) {

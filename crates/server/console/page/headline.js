@@ -14,7 +14,7 @@ const RECENT_MS = 10 * 60_000;
  * @param {Overview} overview
  * @returns {[Tone, string, string]}
  */
-function describe({ status }) {
+function describe({ status, is_outside, is_cut_off }) {
   if (isOld()) {
     const at = time(Date.now() - ageMs());
     const why = cluster.problem && ` The last error: ${cluster.problem}.`;
@@ -29,13 +29,22 @@ function describe({ status }) {
     const title = paused ? "This server shows a paused restore" : "This server follows an archive";
     return [problem ? "bad" : "plain", title, problem || url];
   }
+  if (is_outside) {
+    const caveat = "This page does not show whether the cluster works: ";
+    return ["bad", `${status.answered_by} takes no part in the cluster`, caveat + status.not_writable_reason];
+  }
   const waitedMs = Date.now() - (cluster.unwritableSince ?? Date.now());
   const gap = waitedMs < 1000 ? "" : `No writes for at least ${duration(waitedMs)}: `;
   if (status.election) {
     const { timeline, reason, blocked } = status.election;
     return ["bad", `Electing a primary for timeline ${timeline}`, gap + [reason, blocked].filter(Boolean).join("; ")];
   }
-  if (!status.writable) return ["bad", "The cluster accepts no writes", gap + status.not_writable_reason];
+  if (!status.writable) {
+    const title = is_cut_off
+      ? `${status.answered_by} finds no primary that accepts writes`
+      : "The cluster accepts no writes";
+    return ["bad", title, gap + status.not_writable_reason];
+  }
   const troubled = status.members.filter((member) => toneOf(member) !== "good").map((member) => member.name);
   const warnings = [
     troubled.length > 0 && `${list(troubled)} ${troubled.length === 1 ? "needs" : "need"} attention.`,

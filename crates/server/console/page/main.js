@@ -66,7 +66,7 @@ function draw() {
   if (shown && !document.hidden) current().refresh?.(shown);
   update(page, [header(shown), h("main", {}, content(shown))]);
   drawCharts(shown);
-  const alarm = shown && (isOld() ? "Not connected · " : !shown.status.writable && "No writes · ");
+  const alarm = shown && (isOld() || shown.is_outside ? "Not connected · " : !shown.status.writable && "No writes · ");
   document.title = `${alarm || ""}${shown ? current().title : "Console"} · Understudy`;
 }
 

@@ -56,14 +56,15 @@ export const fact = (label, value, detail) =>
  * @param {Row[]} rows
  * @param {Child} ifEmpty
  * @param {[title: string, cell: (row: Row) => Child, style?: "number" | "tight"][]} columns
+ * @param {(row: Row) => string} [keyOf] Lets a row keep its focus and scrolling when others appear above it.
  */
-export function table(rows, ifEmpty, columns) {
+export function table(rows, ifEmpty, columns, keyOf) {
   if (rows.length === 0) return empty(ifEmpty);
   const heads = columns.map(([title, , style]) => h("th", { scope: "col", class: style }, title));
   /** @param {Row} row */
   const cells = (row) =>
     columns.map(([title, cell, style]) => h("td", { class: style, "data-label": title }, h("div", {}, cell(row))));
-  const body = rows.slice(0, ROWS_MAX).map((row) => h("tr", {}, cells(row)));
+  const body = rows.slice(0, ROWS_MAX).map((row) => h("tr", { "data-key": keyOf?.(row) }, cells(row)));
   return [
     h("table", {}, h("thead", {}, h("tr", {}, heads)), h("tbody", {}, body)),
     rows.length > ROWS_MAX && empty(`${number(rows.length - ROWS_MAX)} more are not shown.`),

@@ -10,6 +10,11 @@ Object.assign(process.env, { UNDERSTUDY_NEW_PASSWORD: PASSWORD });
 await understudy("put", "greeting", "hello");
 await understudy("user", "add", "ann", "--role", "admin");
 await understudy("user", "add", "bob", "--role", "readonly");
+await understudy("put", "shop/tea", "green");
+await understudy("role", "add", "clerk");
+for (const prefix of ["shop/", "team1", "team2"])
+  await understudy("role", "grant", "clerk", "--read", "--prefix", prefix);
+await understudy("user", "add", "cy", "--role", "clerk");
 Object.assign(process.env, { UNDERSTUDY_USER: "ann", UNDERSTUDY_PASSWORD: PASSWORD });
 await understudy("access", "enable");
 
@@ -51,6 +56,15 @@ await inBrowser(async (open) => {
   await sees(page, ".note", "monitor");
   await press(page, "Log out");
 
+  await logIn(page, "cy");
+  for (const view of ["Keys", "Usage"]) {
+    await goTo(page, view);
+    await sees(page, ".folders", "shop/", "team1", "team2");
+    await page.getByRole("link", { name: "shop/" }).click();
+    await sees(page, "tbody tr", "shop/tea");
+  }
+  await press(page, "Log out");
+
   await logIn(page, "ann");
   await goTo(page, "Overview");
   await press(page, "Switch over…");
@@ -63,6 +77,7 @@ await inBrowser(async (open) => {
   await press(page, "Pause failover…");
   await confirm(page, "no other node will take over", "Pause", "is now off");
   await sees(page, ".headline", "Automatic failover is paused");
+  await sees(page, `${panel("Who would take over")} li`, "failover is paused");
   await press(page, "Resume failover…");
   await confirm(page, "replaced automatically again", "Resume", "is now on");
 

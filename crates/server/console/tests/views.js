@@ -82,6 +82,10 @@ async function keys(page) {
   await page.getByRole("button", { name: HOSTILE_NAME }).click();
   await sees(page, "pre", "second line");
   await inspect(page, "keys");
+  await page.locator("pre").focus();
+  await understudy("put", "odd/!first", "above");
+  await sees(page, "tbody tr", "odd/!first");
+  assert.equal(await page.evaluate(() => document.activeElement?.tagName), "PRE");
 
   await page.getByLabel("Prefix").fill("shop/");
   await sees(page, "tbody", "shop/1049");
@@ -126,6 +130,7 @@ async function incident(page) {
   await goTo(page, "Changes");
   await sees(page, 'td[data-label="Deleted"]', "20 keys shop/");
   await sees(page, 'td[data-label="Written"]', HOSTILE_NAME);
+  await sees(page, panel("Recent changes"), "only the newest commits");
   await inspect(page, "changes");
 
   await goTo(page, "Activity");

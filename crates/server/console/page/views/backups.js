@@ -4,14 +4,17 @@ import { backUp } from "../actions.js";
 import { call } from "../calls.js";
 import { cluster, isHeard, lastBackup, nearest } from "../cluster.js";
 import { h } from "../dom.js";
-import { bytes, duration, lsn, position, time } from "../format.js";
+import { bytes, duration, lsn, position, since, time } from "../format.js";
 import { button, code, dim, empty, note, panel, table } from "../parts.js";
 import { Report } from "../report.js";
 
 // Each answer costs requests to the repository, and a search of the archived WAL.
 const report = new Report(60_000, () => call(nearest(), "backups"));
+/** The page may learn of a backup this long after its end. */
+const LAG_MS = 3000;
 /** Changes when a backup begins or ends. */
 let activity = "";
+let changedAt = 0;
 
 /** @param {StatusResponse} status */
 const running = (status) =>
@@ -55,10 +58,21 @@ function health(status) {
   return [note("plain", `${span} The repository ${checked}.`), problem && note(failing ? "bad" : "warn", problem)];
 }
 
-/** @param {StatusResponse} status */
-function notes(status) {
-  const last = lastBackup();
+/**
+ * @param {StatusResponse} status
+ * @param {ListBackupsResponse["backups"]} listed
+ */
+function notes(status, listed) {
+  const begun = cluster.begunBackup;
+  const isAfter = (/** @type {number} */ ms) => !begun || ms > begun.at - LAG_MS;
+  const outcome = lastBackup();
+  const last = outcome && isAfter(outcome.ended_ms) ? outcome : undefined;
+  const isListed = listed.some(({ end_time }) => isAfter(Date.parse(end_time ?? "")));
+  // A node that dies reports no outcome.
+  const isOver = running(status).length === 0 && report.answeredAt > changedAt && since(changedAt) > LAG_MS;
+  const hasVanished = begun && isOver && !last && !isListed;
   return [
+    hasVanished && note("bad", `The backup that ${begun.node} was making at ${time(begun.at)} has not been completed.`),
     running(status).map(({ node, phase, bytes_done, bytes_total }) =>
       note("plain", `${node} is making a backup: ${phase}, ${bytes(bytes_done)} of ${bytes(bytes_total)}`),
     ),
@@ -72,9 +86,15 @@ export const backups = {
   title: "Backups",
   refresh() {
     const status = cluster.shown?.overview.status;
-    const now = [status?.archive?.place, status && running(status).length, lastBackup()?.ended_ms].join();
+    const now = [
+      status?.archive?.place,
+      status && running(status).length,
+      lastBackup()?.ended_ms,
+      cluster.begunBackup?.at,
+    ].join();
     if (now === activity) return void report.refresh();
     activity = now;
+    changedAt = Date.now();
     report.reload();
   },
   render({ status, may_change }) {
@@ -99,7 +119,7 @@ export const backups = {
       panel(
         "Backups",
         may_change && button("Back up now…", () => backUp(url)),
-        notes(status),
+        notes(status, backups),
         unreadable.map((why) => note("bad", why)),
         table(backups.toReversed(), "There is no backup yet.", [
           ["Backup", (backup) => code(backup.id), "tight"],

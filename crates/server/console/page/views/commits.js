@@ -4,7 +4,7 @@ import { call } from "../calls.js";
 import { withData } from "../cluster.js";
 import { folderLink } from "../folders.js";
 import { count, position, time } from "../format.js";
-import { code, dim, panel, table } from "../parts.js";
+import { code, dim, empty, panel, table } from "../parts.js";
 import { Report } from "../report.js";
 
 const report = new Report(3000, () => call(withData(), "changes"));
@@ -29,5 +29,10 @@ export const commits = {
   title: "Changes",
   refresh: () => report.refresh(),
   render: () =>
-    panel("Recent changes", ["To take one back:", code("understudy undo POSITION")], report.render(commitTable)),
+    panel(
+      "Recent changes",
+      ["To take one back:", code("understudy undo POSITION")],
+      report.render(commitTable),
+      empty("These are only the newest commits; ", code("understudy changes"), " lists earlier ones."),
+    ),
 };

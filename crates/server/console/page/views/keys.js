@@ -1,9 +1,9 @@
 // Browses the keys as folders, a page at a time, and follows their changes.
 
 import { call } from "../calls.js";
-import { nameOf, withData } from "../cluster.js";
+import { cluster, nameOf, withData } from "../cluster.js";
 import { h, redraw } from "../dom.js";
-import { crumbs, folderLink, KEY_CHARS_MAX, keyLink, parameter, prefixField } from "../folders.js";
+import { crumbs, folderLink, grantedFolders, KEY_CHARS_MAX, keyLink, parameter, prefixField } from "../folders.js";
 import {
   bytes,
   cut,
@@ -42,6 +42,9 @@ let isRaw = false;
 /** @type {Report<{ node: string, folders: string[], rows: Row[], next: string }>} */
 const page = new Report(1000, async () => {
   const [node, before] = [withData(), page.data?.rows];
+  if (cluster.shown && grantedFolders("keys", cluster.shown.overview, prefix)) {
+    return { node, folders: [], rows: [], next: "" };
+  }
   const { folders, keys, next } = await call(node, "keys", { prefix, start: starts.at(-1) ?? "" }, 6000);
   /** @type {Row[]} */
   const rows = keys.map((key) => {
@@ -142,13 +145,18 @@ function listing({ folders, rows, next }) {
   const nothing = prefix ? "No key has this prefix." : "There are no keys.";
   return [
     list,
-    table(rows, next ? "This page has only deleted keys." : nothing, [
-      ["Key", keyCell],
-      ["Value", valueCell],
-      ["Size", (row) => (row.value ? bytes(row.value.size) : dim("…")), "number"],
-      ["Writes", (row) => number(row.writes), "number"],
-      ["Expires in", (row) => (row.ttl_ms === null ? dim("–") : duration(row.ttl_ms)), "number"],
-    ]),
+    table(
+      rows,
+      next ? "This page has only deleted keys." : nothing,
+      [
+        ["Key", keyCell],
+        ["Value", valueCell],
+        ["Size", (row) => (row.value ? bytes(row.value.size) : dim("…")), "number"],
+        ["Writes", (row) => number(row.writes), "number"],
+        ["Expires in", (row) => (row.ttl_ms === null ? dim("–") : duration(row.ttl_ms)), "number"],
+      ],
+      (row) => row.key,
+    ),
   ];
 }
 
@@ -167,7 +175,7 @@ export const keys = {
     void page.refresh();
     if (opened) void detail.refresh();
   },
-  render({ status }) {
+  render(overview) {
     const next = page.data?.next;
     return panel(
       "Keys",
@@ -180,7 +188,11 @@ export const keys = {
         h("button", { "aria-disabled": String(!next), onclick: () => next && turnTo([...starts, next]) }, "Next"),
       ),
       crumbs("keys"),
-      h("div.keys.stack", {}, page.render(listing), behind(status)),
+      h(
+        "div.keys.stack",
+        {},
+        grantedFolders("keys", overview, prefix) ?? [page.render(listing), behind(overview.status)],
+      ),
     );
   },
 };

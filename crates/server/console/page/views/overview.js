@@ -32,11 +32,14 @@ function facts({ status, timelines }) {
   );
 }
 
-/** @param {NonNullable<Overview["monitor"]>["explain"]} explain */
-function successors({ summary, candidates }) {
-  const rows = candidates.map(({ name, why_not }) =>
-    h("li", {}, h("b", {}, name), why_not ? dim(why_not) : state("good", "would take over")),
-  );
+/**
+ * @param {NonNullable<Overview["monitor"]>["explain"]} explain
+ * @param {StatusResponse} status
+ */
+function successors({ summary, candidates }, { failover_off }) {
+  const best = () =>
+    failover_off ? state("warn", "is next, but failover is paused") : state("good", "would take over");
+  const rows = candidates.map(({ name, why_not }) => h("li", {}, h("b", {}, name), why_not ? dim(why_not) : best()));
   const others = rows.slice(CANDIDATES_MAX);
   return panel(
     "Who would take over",
@@ -119,7 +122,7 @@ export const overview = {
     const events = panel("Latest events", h("a", { href: "#history" }, "All events"), eventTable(monitor.events));
     return [
       facts(shown),
-      h(isLarge(status) ? "div.view" : "div.split", {}, topology(status), successors(monitor.explain)),
+      h(isLarge(status) ? "div.view" : "div.split", {}, topology(status), successors(monitor.explain, status)),
       siteLosses(status),
       charts(),
       nodes(status),

@@ -3,7 +3,7 @@
 import { call } from "../calls.js";
 import { nearest, withData } from "../cluster.js";
 import { h } from "../dom.js";
-import { crumbs, folderLink, keyLink, parameter, prefixField } from "../folders.js";
+import { crumbs, folderLink, grantedFolders, keyLink, parameter, prefixField } from "../folders.js";
 import { amountText, bytes, toBase64 } from "../format.js";
 import { code, dim, empty, panel, size, table } from "../parts.js";
 import { Report } from "../report.js";
@@ -74,25 +74,32 @@ const nodeTable = ({ nodes }) =>
 /** @type {View} */
 export const usage = {
   title: "Usage",
-  refresh({ monitor }) {
+  refresh(overview) {
+    if (overview.monitor) void nodes.refresh();
     const wanted = toBase64(parameter("prefix"));
+    if (grantedFolders("usage", overview, wanted)) return;
     if (wanted !== prefix) {
       prefix = wanted;
       keys.restart();
     }
     void keys.refresh();
-    if (monitor) void nodes.refresh();
   },
-  render({ monitor }) {
-    const aside = [
-      keys.data && `Before compression, on ${keys.data.answered_by}`,
-      folderLink("keys", prefix, "Browse"),
-    ];
+  render(overview) {
+    const wanted = toBase64(parameter("prefix"));
+    const granted = grantedFolders("usage", overview, wanted);
+    const usage = granted ? undefined : keys.data;
+    const aside = [usage && `Before compression, on ${usage.answered_by}`, folderLink("keys", wanted, "Browse")];
     const toolbar = h("div.toolbar", {}, prefixField("usage"));
-    const folders = panel("Folders", aside, toolbar, crumbs("usage"), h("div.stack", {}, keys.render(partTable)));
+    const folders = panel(
+      "Folders",
+      aside,
+      toolbar,
+      crumbs("usage"),
+      h("div.stack", {}, granted ?? keys.render(partTable)),
+    );
     return [
-      h("div.split", {}, folders, keys.data && largest(keys.data)),
-      monitor ? panel("Disks", null, nodes.render(nodeTable)) : empty("The disks need the role monitor."),
+      h("div.split", {}, folders, usage && largest(usage)),
+      overview.monitor ? panel("Disks", null, nodes.render(nodeTable)) : empty("The disks need the role monitor."),
     ];
   },
 };

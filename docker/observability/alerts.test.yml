@@ -1,0 +1,35 @@
+# For `promtool test rules`. The cluster "fine" is healthy, and has the same names of members as the others.
+rule_files: [alerts.yml]
+tests:
+  - interval: 15s
+    input_series:
+      - {series: 'up{job="understudy", cluster="fine", instance="f"}', values: 1x40}
+      - {series: 'understudy_writable{cluster="fine", instance="f"}', values: 1x40}
+      - {series: 'understudy_timeline{cluster="fine", instance="f"}', values: 90x40}
+      - {series: 'understudy_role{cluster="fine", instance="f", role="primary"}', values: 1x40}
+      - {series: 'understudy_sync_standbys{cluster="fine", instance="f"}', values: 2x40}
+      - {series: 'understudy_member_state{cluster="fine", instance="f", member="b", state="unreachable"}', values: 0x40}
+      - {series: 'understudy_member_state{cluster="fine", instance="g", member="b", state="unreachable"}', values: 0x40}
+
+      - {series: 'up{job="understudy", cluster="gone", instance="x"}', values: 0x40}
+
+      - {series: 'up{job="understudy", cluster="sick", instance="s"}', values: 1x40}
+      - {series: 'understudy_writable{cluster="sick", instance="s"}', values: 0x40}
+      - {series: 'understudy_timeline{cluster="sick", instance="s"}', values: 1+1x40}
+      - {series: 'understudy_role{cluster="sick", instance="s", role="primary"}', values: 1x40}
+      - {series: 'understudy_sync_standbys{cluster="sick", instance="s"}', values: 0x40}
+      - {series: 'understudy_member_state{cluster="sick", instance="s", member="b", state="unreachable"}', values: 1x40}
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="UnderstudyNoWrites", cluster="gone"}', value: 1}
+          - {labels: '{alertname="UnderstudyNodeDown", cluster="gone"}', value: 1}
+          - {labels: '{alertname="UnderstudyNoWrites", cluster="sick"}', value: 1}
+          - {labels: '{alertname="UnderstudyFrequentElections", cluster="sick"}', value: 1}
+          - {labels: '{alertname="UnderstudyMemberOut", cluster="sick"}', value: 1}
+          - {labels: '{alertname="UnderstudyNoSyncStandby", cluster="sick"}', value: 1}
+  - promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{labels: '{alertname="UnderstudyNoWrites"}', value: 1}]
