@@ -50,9 +50,9 @@ async fn index(client: &Client) -> Result<()> {
     for commit in consumer.next().await?.commits {
         println!("{:?}", commit.changes);
     }
-    consumer.confirm(consumer.position()).await?;
-    let consumer = consumer.start().consumer.clone();
-    client.drop_slot(v1::DropSlotRequest { name: "search".into(), consumer, ..Default::default() }).await?;
+    consumer.confirm_later();
+    consumer.close().await?;
+    client.drop_slot(v1::DropSlotRequest { name: "search".into(), ..Default::default() }).await?;
     Ok(())
 }
 

@@ -44,7 +44,7 @@ const PING_INTERVAL: Duration = Duration::from_millis(500);
 /// Counts only while no byte moves, so a ping may wait longer behind a large value.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection ends when nothing of what was sent is acknowledged for this long. Any progress restarts the time, so size
-/// does not matter, and the kernel checks it only when it retransmits, which follows the measured round trip.
+/// does not matter. Only retransmissions count, which follow the measured round trip.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(1);
 /// The shortest time between two effective calls of [`Nodes::reconnect`]. A new connection may cost a handshake and a login.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
