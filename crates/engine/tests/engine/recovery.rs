@@ -219,6 +219,6 @@ async fn real_files_and_rocksdb_survive_a_stop_and_a_failover() {
     let limit = PageLimit { entries_max: 1_000, bytes_max: 1 << 30 };
     let page = engine.scan(&Scan::new(KeyRange::default(), limit), end.lsn).unwrap();
     assert_eq!(page.entries.len(), 50);
-    assert!(page.entries.iter().all(|(entry, _)| entry.value == value && entry.version.lsn <= end.lsn));
+    assert!(page.entries.iter().all(|(entry, _)| entry.value == value.as_bytes() && entry.version.lsn <= end.lsn));
     assert_eq!(engine.get(b"key-00", Lsn::new(SIZE.get())).unwrap(), None);
 }
