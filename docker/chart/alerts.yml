@@ -3,16 +3,16 @@ groups:
   - name: understudy
     rules:
       - alert: UnderstudyNoWrites
-        # The other lines: no node of a cluster answers, or there are no targets.
+        # A standby of an archive never accepts writes. The other lines: no node of a cluster answers, or there are no targets.
         expr: >-
-          max by (cluster) (understudy_writable) == 0
+          max by (cluster) (understudy_writable unless on (cluster, instance) understudy_recovery_failing) == 0
           or (max by (cluster) (up{job="understudy"}) unless on (cluster) understudy_writable)
           or (absent(understudy_writable) and on (cluster) absent(up{job="understudy"}))
         for: 30s
         labels: {severity: page}
         annotations: {summary: "The cluster accepts no writes", what_to_do: "understudy why"}
       - alert: UnderstudyFrequentElections
-        expr: max by (cluster) (changes(understudy_timeline[10m])) > 5
+        expr: max by (cluster) (understudy_recent_elections) > 5
         labels: {severity: page}
         annotations: {summary: "The primary keeps changing, and each election pauses the writes", what_to_do: "understudy history; if the primaries were only slow, check their CPU, disk and network, or raise primary_timeout"}
       - alert: UnderstudyNodeDown

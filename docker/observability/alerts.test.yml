@@ -5,7 +5,7 @@ tests:
     input_series:
       - {series: 'up{job="understudy", cluster="fine", instance="f"}', values: 1x40}
       - {series: 'understudy_writable{cluster="fine", instance="f"}', values: 1x40}
-      - {series: 'understudy_timeline{cluster="fine", instance="f"}', values: 90x40}
+      - {series: 'understudy_recent_elections{cluster="fine", instance="f"}', values: 1x40}
       - {series: 'understudy_role{cluster="fine", instance="f", role="primary"}', values: 1x40}
       - {series: 'understudy_sync_standbys{cluster="fine", instance="f"}', values: 2x40}
       - {series: 'understudy_member_state{cluster="fine", instance="f", member="b", state="unreachable"}', values: 0x40}
@@ -13,9 +13,13 @@ tests:
 
       - {series: 'up{job="understudy", cluster="gone", instance="x"}', values: 0x40}
 
+      - {series: 'up{job="understudy", cluster="follower", instance="w"}', values: 1x40}
+      - {series: 'understudy_writable{cluster="follower", instance="w"}', values: 0x40}
+      - {series: 'understudy_recovery_failing{cluster="follower", instance="w"}', values: 0x40}
+
       - {series: 'up{job="understudy", cluster="sick", instance="s"}', values: 1x40}
       - {series: 'understudy_writable{cluster="sick", instance="s"}', values: 0x40}
-      - {series: 'understudy_timeline{cluster="sick", instance="s"}', values: 1+1x40}
+      - {series: 'understudy_recent_elections{cluster="sick", instance="s"}', values: 15x40}
       - {series: 'understudy_role{cluster="sick", instance="s", role="primary"}', values: 1x40}
       - {series: 'understudy_sync_standbys{cluster="sick", instance="s"}', values: 0x40}
       - {series: 'understudy_member_state{cluster="sick", instance="s", member="b", state="unreachable"}', values: 1x40}

@@ -81,6 +81,22 @@ def test_a_call_that_is_cancelled_in_the_queue_is_not_sent(db):
     run(main)
 
 
+def test_a_cancelled_write_that_waits_in_the_node_ends_its_stream(db):
+    async def main(db):
+        await db.prepare("locking", then=[understudy.step.put("locked", "")])
+        await open_pipeline(db)
+        (stream,) = (each._stream for each in db._session.router._pipelines.values())
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(db.put("locked", "late"), 0.1)
+        while stream._call is not None:
+            await db.get("k")
+        await db.rollback_prepared("locking")
+        assert await db.put("locked", "new")
+
+    run(main)
+    assert db.get("locked") == b"new"
+
+
 def test_a_pipelined_write_keeps_its_deadline_and_can_be_resolved(understudy_server, monkeypatch):
     async def main(db):
         await open_pipeline(db)

@@ -69,6 +69,24 @@ def test_a_client_survives_the_cancellation_of_all_tasks(db):
     asyncio.run(main())
 
 
+CONFIRM_AND_EXIT = {
+    "threads": "c = understudy.Client().consume('last'); next(c); c.confirm()",
+    "asyncio": "async def main():\n c = await understudy.asyncio.Client().consume('last')\n"
+    " await anext(c); await c.confirm()\nasyncio.run(main())",
+}
+
+
+@pytest.mark.parametrize("form", CONFIRM_AND_EXIT)
+def test_the_end_of_a_program_stores_its_last_confirmation(db, form):
+    db.create_slot("last")
+    written = db.put("k", "v").position
+    assert python("-c", f"import asyncio, understudy\n{CONFIRM_AND_EXIT[form]}").returncode == 0
+    (slot,) = (slot for slot in db.list_slots() if slot.name == "last")
+    assert slot.confirmed.lsn >= written.lsn
+    until(lambda: not any(slot.active for slot in db.list_slots()))
+    db.drop_slot("last")
+
+
 def test_a_dropped_stream_ends_without_the_garbage_collector(db, request):
     gc.disable()
     request.addfinalizer(gc.enable)

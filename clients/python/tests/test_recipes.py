@@ -50,6 +50,11 @@ def test_the_queue_delivers_again_only_after_its_worker_has_died(db, recipes):
     recipes.work_off(handled.append)
     assert handled == [b"2", b"1"]
 
+    db.put(pack(("job", 3)), "first")
+    recipes.work_off(lambda _: db.put(pack(("job", 3)), "again"))
+    recipes.work_off(handled.append)
+    assert handled[2:] == [b"again"]
+
 
 def test_the_outbox_repeats_only_what_was_not_sent(db, recipes):
     tried = []

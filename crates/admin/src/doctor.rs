@@ -33,7 +33,7 @@ const CLOCK_MS_MAX: i64 = 1_000;
 const FLUSH_MS_MAX: u128 = 100;
 /// A coordinator that works finishes a prepared transaction long before this time.
 const PREPARED_MINUTES_MAX: u64 = 10;
-/// In ten minutes. A rolling restart needs fewer, and the alert UnderstudyFrequentElections has the same limit.
+/// In ten minutes. The alert UnderstudyFrequentElections has the same limit.
 const ELECTIONS_MAX: u32 = 5;
 const DAY_SECONDS: i64 = 86_400;
 

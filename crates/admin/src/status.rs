@@ -310,10 +310,15 @@ fn obstacle(view: &NodeView, confirmed_here: bool) -> Option<(&'static str, Stri
     None
 }
 
-/// The first timeline of a cluster has replaced no primary.
-fn recent_elections(cluster: &ClusterState, now_ms: i64) -> usize {
+/// The failovers of the last ten minutes that nobody has asked for. The history has only the text of a reason.
+pub fn recent_elections(cluster: &ClusterState) -> usize {
     const RECENT_MS: u64 = 600_000;
-    cluster.history.iter().skip(1).filter(|entry| now_ms.abs_diff(entry.time_ms) < RECENT_MS).count()
+    let is_planned = |reason: &str| {
+        reason.starts_with("switchover") || reason.ends_with("by an operator") || reason.ends_with("is being stopped")
+    };
+    let now_ms = unix_ms();
+    let recent = cluster.history.iter().skip(1).filter(|entry| now_ms.abs_diff(entry.time_ms) < RECENT_MS);
+    recent.filter(|entry| !is_planned(&entry.reason)).count()
 }
 
 /// For people: which vote is moving.
@@ -393,7 +398,7 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
         tolerates_for_data: count(tolerance.for_data),
         site_losses: Vec::new(),
         silent_successors: Vec::new(),
-        recent_elections: count(recent_elections(cluster, unix_ms())),
+        recent_elections: count(recent_elections(cluster)),
         succeeds: sites::succeeded(cluster),
         replaces: sites::replaced(cluster),
         time: Some(convert::timestamp_from_millis(unix_ms())),

@@ -131,9 +131,12 @@ impl Database {
         deadline: Instant,
     ) -> Result<Position, RpcError> {
         const OPERATION: &str = "creating a slot";
-        let may_be_owned = keys.is_some() && subscriber.is_none() && replace_for.is_none();
-        let rights = if may_be_owned { Rights::of(&self.view(), caller) } else { Rights::Replication };
+        let rights = Rights::of(&self.view(), caller);
         self.guard.admit(caller, OPERATION, rights.need(), RequestTarget::Primary, 0)?;
+        if rights.owner().is_some() && (keys.is_none() || subscriber.is_some() || replace_for.is_some()) {
+            let why = "a physical slot, and that of a subscription, need the role replication";
+            return Err(rights::refusal(caller, OPERATION, why));
+        }
         let cluster = Arc::clone(&self.view().cluster);
         let keys = keys.as_deref().map(key_set).transpose()?;
         if subscriber.is_some() && keys.is_none() {
@@ -181,7 +184,7 @@ impl Database {
         let dropping = async {
             let primary = self.confirmed_primary(OPERATION, address.cluster, None, deadline).await?;
             let turn = self.slots.consumers.turn(OPERATION, name, primary.timeline, deadline).await?;
-            rights.check_owner(&self.guard, caller, OPERATION, &primary.engine, name)?;
+            rights.check_owner(caller, OPERATION, &primary.engine, name)?;
             turn.check_free_for(consumer)?;
             let action = rights.owner().cloned().map_or(SlotAction::Drop, SlotAction::DropOwn);
             self.end_in_turn(OPERATION, &turn, action, request_id, deadline).await.map(drop)
@@ -208,7 +211,7 @@ impl Database {
             let Primary { engine, timeline, newest } =
                 self.confirmed_primary(OPERATION, address.cluster, position, deadline).await?;
             let turn = self.slots.consumers.turn(OPERATION, name, timeline, deadline).await?;
-            rights.check_owner(&self.guard, caller, OPERATION, &engine, name)?;
+            rights.check_owner(caller, OPERATION, &engine, name)?;
             turn.check_free_for(consumer)?;
             usable_slot(&engine, name)?;
             let action = SlotAction::Advance { position: position.unwrap_or(newest), is_lazy: consumer.is_some() };
@@ -235,9 +238,12 @@ impl Database {
         deadline: Instant,
     ) -> Result<(), RpcError> {
         const OPERATION: &str = "releasing a slot";
-        self.guard.authorize_repeated(caller, OPERATION, Rights::of(&self.view(), caller).need())?;
+        let rights = Rights::of(&self.view(), caller);
+        self.guard.authorize_repeated(caller, OPERATION, rights.need())?;
         let primary = self.confirmed_primary(OPERATION, None, None, deadline).await?;
-        self.slots.consumers.turn(OPERATION, name, primary.timeline, deadline).await?.release(consumer);
+        let turn = self.slots.consumers.turn(OPERATION, name, primary.timeline, deadline).await?;
+        rights.check_owner(caller, OPERATION, &primary.engine, name)?;
+        turn.release(consumer);
         Ok(())
     }
 

@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::FutureExt;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
@@ -42,6 +43,8 @@ impl AcknowledgedStream {
 
             let silence = Duration::from_millis(info.tcpi_last_ack_recv.into());
             if info.tcpi_retransmits.max(info.tcpi_probes) >= UNANSWERED_MIN && silence >= self.limit {
+                // Otherwise the kernel would go on sending, and a request might arrive long after it was given up.
+                SockRef::from(&self.stream).set_linger(Some(Duration::ZERO)).ok();
                 let why = format!("the other end has acknowledged nothing for {silence:.0?}");
                 return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, why));
             }
@@ -63,6 +66,15 @@ impl AcknowledgedStream {
             }
         }
         written
+    }
+}
+
+/// What is still being retransmitted belongs to calls that were given up.
+impl Drop for AcknowledgedStream {
+    fn drop(&mut self) {
+        if tcp_info(&self.stream).is_ok_and(|info| info.tcpi_retransmits > 0 || info.tcpi_backoff > 0) {
+            SockRef::from(&self.stream).set_linger(Some(Duration::ZERO)).ok();
+        }
     }
 }
 

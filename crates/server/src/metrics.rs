@@ -14,8 +14,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::sync::watch;
 use understudy_admin::status::{
-    NOT_WRITABLE, archive_status, async_lag_status, member_statuses, not_writable, prepared_status, recovery_status,
-    replication_of, too_few_connected,
+    NOT_WRITABLE, archive_status, async_lag_status, member_statuses, not_writable, prepared_status, recent_elections,
+    recovery_status, replication_of, too_few_connected,
 };
 use understudy_admin::tasks::BackupState;
 use understudy_api::{convert, v1};
@@ -193,6 +193,7 @@ fn cluster(out: &mut Exposition, view: &NodeView, upstream: &Upstream, confirmed
     let cluster = &view.cluster;
     out.one_of(&table::ROLE, &ROLES, Some(role(view)));
     out.count(&table::TIMELINE, &[], cluster.timeline().get().into());
+    out.count(&table::RECENT_ELECTIONS, &[], recent_elections(cluster) as u64);
     out.count(&table::GENERATION, &[], cluster.generation.get());
     out.count(&table::ELECTION_OPEN, &[], cluster.election.is_some().into());
     out.count(&table::FAILOVER_PAUSED, &[], (!cluster.settings.automatic_failover).into());

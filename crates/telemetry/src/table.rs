@@ -53,6 +53,7 @@ metrics! {
     INFO = Gauge "understudy_info" ["version", "node", "node_id"] "Always 1; the labels identify the node.";
     ROLE = Gauge "understudy_role" ["role"] "1 for the current role of this node (starting, standby, sealed, primary or witness), 0 for the others.";
     TIMELINE = Gauge "understudy_timeline" [] "The current timeline, as far as this node knows; 0 before the first promotion.";
+    RECENT_ELECTIONS = Gauge "understudy_recent_elections" [] "The unplanned elections of the last ten minutes.";
     GENERATION = Gauge "understudy_generation" [] "The version of the cluster state that this node has applied.";
     ELECTION_OPEN = Gauge "understudy_election_open" [] "1 while a primary for the next timeline is being elected.";
     FAILOVER_PAUSED = Gauge "understudy_failover_paused" [] "1 while automatic failover is off, so that a failed primary is not replaced.";

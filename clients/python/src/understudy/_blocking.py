@@ -76,7 +76,9 @@ class _Feed(_Context, Generic[T]):
         except StopAsyncIteration:
             raise StopIteration from None
 
-    close = _plain(Feed.close)
+    def close(self) -> None:
+        """Ends the iteration, also from another thread."""
+        self._twin.close()
 
 
 class Scan(_Feed[Entry]):
@@ -103,6 +105,11 @@ class Consumer(_Feed[Commit]):
 
     poll = _blocking(aio.Consumer.poll)
     confirm = _blocking(aio.Consumer.confirm)
+
+    def close(self) -> None:
+        """Ends the iteration, also from another thread. Stores the last confirmation, and frees the slot."""
+        self._twin.close()
+        self.__exit__()
 
 
 class Lease(_Context):

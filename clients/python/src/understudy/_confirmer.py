@@ -1,13 +1,21 @@
 """Stores the confirmations of a consumer in the background. One commit covers all that have come meanwhile."""
 
+import asyncio
+import atexit
 import threading
+import time
+import weakref
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from ._results import Position
-from ._transport.runtime import Runtime
+from ._transport.forks import is_forked
+from ._transport.runtime import Runtime, Threads
 from .errors import Error
 
 POLL = 0.005
+EXIT_TIME = 3.0
+"""How long the end of the program waits for a confirmation."""
 
 
 class Confirmer:
@@ -34,6 +42,8 @@ class Confirmer:
             self._wanted = max(self._wanted, position)
             if self in self._busy or self._runtime.spawn(self._run(timeout), lambda: self._busy.discard(self)):
                 self._busy.add(self)
+                if isinstance(self._runtime, Threads):
+                    _in_threads.add(self)
                 return
         await self.store(position, timeout)
 
@@ -62,8 +72,23 @@ class Confirmer:
                     return
             try:
                 await self.store(wanted, timeout)
+            except asyncio.CancelledError:
+                # `asyncio.run` ends, and waits for this task.
+                with suppress(Error):
+                    await self.store_last(EXIT_TIME)
+                raise
             except Error as error:
                 with self._mutex:
                     self._error = error
                     self._busy.discard(self)
                     return
+
+
+_in_threads: weakref.WeakSet[Confirmer] = weakref.WeakSet()
+
+
+@atexit.register
+def _await_threads() -> None:
+    deadline = time.monotonic() + EXIT_TIME
+    while not is_forked() and any(each in each._busy for each in _in_threads) and time.monotonic() < deadline:
+        time.sleep(POLL)

@@ -34,6 +34,8 @@ from .v1 import kv_pb2 as kv
 LEASE_DIGITS = 16
 LEAVE_TIME = 0.5
 """For leaving the queue after the wait. A program that then exits would otherwise block others until the TTL."""
+CHECK_TIME_MIN = 1.0
+"""For reading the key of a lock, however short the wait for its loss is."""
 LOSS_POLL = 0.1
 """A holder that waits for the loss of its lock looks at its lease this often."""
 
@@ -141,14 +143,18 @@ class Lock:
         def nap() -> float:
             return max(0.0, min(held.lease.remaining(), until - time.monotonic(), LOSS_POLL))
 
-        while nap():
+        while held.lease.remaining():
             try:
-                position = await self._check_key(held, until)
+                position = await self._check_key(held, max(until, time.monotonic() + CHECK_TIME_MIN))
+                if not nap():
+                    break
                 async with Watch(self._session, [kv.Keys(key=held.key)], position) as watch:
                     while (seconds := nap()) and not await watch.poll(seconds):
                         pass
             except (Unavailable, PositionAbandoned, *HISTORY_GONE):
                 await self._session.runtime.sleep(nap())
+            if not nap():
+                break
         return not held.lease.remaining()
 
     async def release(self) -> None:

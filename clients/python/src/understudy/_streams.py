@@ -386,6 +386,7 @@ class Consumer(Commits):
             return self.close()
 
         grace_time = min(self._timeout, GRACE_TIME)
+        began = time.monotonic()
         try:
             await self._confirmer.store_last(self._timeout if kind is None else grace_time)
         except Error:
@@ -397,7 +398,9 @@ class Consumer(Commits):
         # Otherwise the slot is free as soon as the node notices the end of the stream.
         with suppress(Error):
             request = slot_pb2.ReleaseSlotRequest(name=self._request.name, consumer=self._request.consumer)
-            await self._session.router.call("Slots/ReleaseSlot", request, grace_time)
+            await self._session.router.call(
+                "Slots/ReleaseSlot", request, grace_time if kind is None else time_left(began + grace_time)
+            )
 
 
 async def _advance(session: Session, slot: slot_pb2.ConsumeRequest, position: Position, timeout: float) -> None:

@@ -64,7 +64,7 @@ const CONSOLE_CALLS: [(&str, &str, &str); 21] = [
     ("/console/api/history", USER, "{}"),
     ("/console/api/doctor", MONITOR, "{}"),
     ("/console/api/backups", CATALOG, "{}"),
-    ("/console/api/slots", CATALOG, "{}"),
+    ("/console/api/slots", USER, "{}"),
     ("/console/api/subscriptions", MONITOR, "{}"),
     ("/console/api/prepared", USER, "{}"),
     ("/console/api/settings", MONITOR, "{}"),
@@ -174,6 +174,7 @@ fn application_calls() -> Vec<Row> {
         row("Kv/Watch", READER, watch(&[range("a", "")])),
         row("Leases/Grant", APP_WRITER, steps::grant(Duration::from_secs(3600))),
         row("Leases/KeepAlive", APP_WRITER, v1::KeepAliveRequest { lease: 1 }),
+        row("Leases/KeepAliveMany", USER, v1::KeepAliveManyRequest { leases: vec![1] }),
         row("Leases/Revoke", APP_WRITER, steps::revoke(1)),
         row("Leases/Show", APP_WRITER, steps::show(1)),
         row("Leases/List", APP_WRITER, ()),
@@ -202,11 +203,12 @@ fn application_calls() -> Vec<Row> {
         row("Revisions/Raise", ADMIN, v1::RaiseRevisionsRequest { above: 0 }),
         row("Revisions/Compact", WRITER, v1::CompactRevisionsRequest { revision: 0 }),
         row("Slots/CreateSlot", REPLICATION, v1::CreateSlotRequest { name: named("slot"), ..Default::default() }),
-        row("Slots/ListSlots", CATALOG, ()),
+        row("Slots/ListSlots", USER, ()),
         row("Slots/AdvanceSlot", REPLICATION, named("slot")),
         row("Slots/CopySlot", REPLICATION, named("slot")),
         row("Slots/Consume", REPLICATION, named("slot")),
-        row("Slots/DropSlot", REPLICATION, v1::DropSlotRequest { name: named("slot"), ..Default::default() }),
+        row("Slots/ReleaseSlot", USER, v1::ReleaseSlotRequest { name: "gone".to_owned(), consumer: "c".to_owned() }),
+        row("Slots/DropSlot", USER, v1::DropSlotRequest { name: "gone".to_owned(), ..Default::default() }),
     ]
 }
 

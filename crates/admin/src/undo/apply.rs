@@ -179,7 +179,7 @@ impl Undo {
     async fn write_all(
         &self,
         log: &mut Log,
-        mut pass: Pass,
+        pass: Pass,
         values: &Arc<OldValues>,
         series: RequestId,
     ) -> Result<(), RpcError> {
@@ -190,16 +190,22 @@ impl Undo {
         // Groups are not in the order of the keys, in which the client gets them.
         let mut unsorted = Vec::new();
         let mut done = 0;
-        while pass.has_more() {
-            let mut batch;
-            (pass, batch) = pass.next_batch(log, values).await?;
-            let position = if pass.may_split() && !self.is_dry_run {
-                self.decide_together(&mut batch, log.end.lsn, series).await?
-            } else {
-                self.decide(&mut batch, log.end.lsn, series, self.is_dry_run).await?
+        let checked = log.end.lsn;
+        let mut next = pass.batch_if_more(log, values).await?;
+        while let Some((pass, mut batch)) = next {
+            let is_together = pass.may_split() && !self.is_dry_run;
+            let left = pass.key_outcomes.len() as u64;
+            let deciding = async {
+                match is_together {
+                    true => self.decide_together(&mut batch, checked, series).await,
+                    false => self.decide(&mut batch, checked, series, self.is_dry_run).await,
+                }
             };
+            // The next old values are read while this commit waits for the standbys.
+            let (position, following) = tokio::join!(deciding, pass.batch_if_more(log, values));
+            let position = position?;
             done += batch.key_outcomes.len() as u64;
-            log.report(phase, done, done + pass.key_outcomes.len() as u64);
+            log.report(phase, done, done + left);
 
             if self.options.whole_commits {
                 unsorted.extend(batch.key_outcomes);
@@ -207,6 +213,7 @@ impl Undo {
             } else {
                 reporter.send(&self.outbox, batch.key_outcomes, position).await?;
             }
+            next = following?;
         }
 
         unsorted.sort_by(|one, other| one.key.cmp(&other.key));
@@ -378,6 +385,10 @@ impl Pass {
             (self, _) = self.next_batch(log, values).await?;
         }
         Ok(self)
+    }
+
+    async fn batch_if_more(self, log: &mut Log, values: &Arc<OldValues>) -> Result<Option<(Self, Batch)>, RpcError> {
+        if self.has_more() { self.next_batch(log, values).await.map(Some) } else { Ok(None) }
     }
 
     /// Reads the WAL again when the keys of this pass are used up.

@@ -10,7 +10,8 @@ fn format_of(cli: &Cli) -> String {
 }
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from(line.split_whitespace())
+    let matches = with_negative_numbers(Cli::command()).try_get_matches_from(line.split_whitespace())?;
+    clap::FromArgMatches::from_arg_matches(&matches)
 }
 
 #[test]

@@ -525,7 +525,7 @@ fn a_damaged_dump_is_refused_before_anything_is_loaded() {
 }
 
 #[test]
-fn a_dump_ends_quietly_when_its_reader_does() {
+fn a_dump_fails_when_its_reader_ends() {
     let cluster = Cluster::start(1, Some(0));
     let endpoints = cluster.address(0);
     let value = "v".repeat(1 << 20);
@@ -538,5 +538,6 @@ fn a_dump_ends_quietly_when_its_reader_does() {
     BufReader::new(dump.stdout.take().expect("a pipe")).read_line(&mut header).expect("a line");
     assert!(header.starts_with("{\"dump_format\""), "{header}");
     let dump = ran(&dump.wait_with_output().expect("it ends"));
-    assert_eq!((dump.code, dump.err.as_str()), (0, ""));
+    assert_eq!(dump.code, 1);
+    assert!(dump.err.contains("the dump is incomplete"), "{}", dump.err);
 }

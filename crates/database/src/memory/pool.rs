@@ -1,7 +1,7 @@
 //! Counts the bytes of answers, and grants them in the order of arrival.
 //!
 //! **An answer waits only for answers of its own class.** The classes are the small and the large ones of each [`Kind`], and each has
-//! a limit of its own. So a large answer never delays a small one, and a paused scan delays no other call.
+//! a limit of its own. So a large answer never delays a small one, and paused scans delay only other scans, once their class is full.
 //!
 //! A reservation is granted while its class is below the limit, whatever its size. A connection that holds half of the limit is
 //! passed over, so one slow client delays nobody else.
@@ -21,11 +21,12 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 use understudy_api::error::RpcError;
+use understudy_rules::resources::memory::answer_classes;
 
 use super::SMALL_BYTES_MAX;
 
 /// The memory for pages has room for those of so many paused scans.
-const PAUSED_SCANS: usize = 512;
+const PAUSED_SCANS: usize = 256;
 /// The pages that a standby fetches for its clients are smaller.
 const LARGE_PAGE_BYTES_MIN: usize = 512 << 10;
 
@@ -111,10 +112,9 @@ struct Waiter {
 impl AnswerPool {
     /// `bytes_max` is the limit of large answers, from which those of the other classes follow.
     pub fn new(bytes_max: usize) -> Arc<Self> {
-        let for_pages = 2 * bytes_max;
-        let limits = [bytes_max / 2, bytes_max, for_pages, bytes_max];
+        let limits = answer_classes(bytes_max);
         let classes = limits.map(|bytes_max| Mutex::new(State { bytes_max, ..State::default() }));
-        Arc::new(Self { classes, page_bytes: for_pages / PAUSED_SCANS })
+        Arc::new(Self { classes, page_bytes: limits[Class::Page as usize] / PAUSED_SCANS })
     }
 
     /// Accounts with the same `address` share the limit of one connection.

@@ -174,7 +174,7 @@ fn pages_of_any_size_leave_room_for_every_answer_and_large_pages_for_the_others(
 
     let _large = fill(4 << 20);
     let ordinary = fill(reservation(&pool, 1).page_bytes());
-    assert_eq!(ordinary.len(), 512);
+    assert_eq!(ordinary.len(), 256);
     for bytes in [SMALL_BYTES_MAX, 4 << 20] {
         assert!(reservation(&pool, 1).try_fit(bytes));
     }

@@ -36,7 +36,7 @@ use super::threads::StoreThreads;
 use super::{Consistency, ReadPoint, Reads};
 use crate::Database;
 use crate::access::{Reader, keys_of};
-use crate::memory::MemoryReservation;
+use crate::memory::{MemoryReservation, SMALL_BYTES_MAX};
 
 const OPERATION: &str = "the scan";
 /// A scan with a higher limit gets a full first page from a thread. A node that forwards a scan takes only that page.
@@ -172,9 +172,10 @@ impl Scans {
             }
         };
 
-        // The only page of a scan is an answer like any other.
+        // The only page of a scan is an answer like any other, unless it is large and the client may pause.
         let is_only_page = page.next.is_none() || page.entries.len() as u64 == rest.entries_left;
-        let memory = if is_only_page { rest.reservation.clone() } else { rest.memory_of_pages() };
+        let is_answer = is_only_page && (rest.is_one_message || bytes_of(&page) <= SMALL_BYTES_MAX);
+        let memory = if is_answer { rest.reservation.clone() } else { rest.memory_of_pages() };
         if !memory.try_fit(bytes_of(&page)) {
             return Ok(None);
         }

@@ -57,8 +57,8 @@ pub(crate) struct StoreThreads {
 
 /// The right to run one read.
 pub(crate) struct StoreThread {
-    _of_all: Permit,
-    _of_batches: Option<Permit>,
+    of_all: Permit,
+    of_batches: Option<Permit>,
     queue: ReadQueue,
 }
 
@@ -77,14 +77,14 @@ impl StoreThreads {
     pub async fn take(&self, Turn { flow, is_batch }: Turn) -> StoreThread {
         let of_batches = if is_batch { Some(self.batches.wait_for(flow, 1).await) } else { None };
         let queue = if is_batch { &self.batch_queue } else { &self.short_queue }.clone();
-        StoreThread { _of_all: self.all.wait_for(flow, 1).await, _of_batches: of_batches, queue }
+        StoreThread { of_all: self.all.wait_for(flow, 1).await, of_batches, queue }
     }
 
     /// A thread that no other read waits for, to read ahead.
     pub fn take_spare(&self, flow: Flow) -> Option<StoreThread> {
         let of_batches = self.batches.try_take(flow, 1)?;
         let queue = self.batch_queue.clone();
-        Some(StoreThread { _of_all: self.all.try_take(flow, 1)?, _of_batches: Some(of_batches), queue })
+        Some(StoreThread { of_all: self.all.try_take(flow, 1)?, of_batches: Some(of_batches), queue })
     }
 
     /// Waits for a thread, and runs `read` on it.
@@ -108,9 +108,11 @@ impl StoreThread {
         position: Position,
         read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, RpcError> {
-        // The permits stay with the read and its result, even if the caller goes away.
-        match self.queue.clone().run(move || (read(), self)).await {
-            Some((read, _thread)) => read.map_err(|error| read_error(operation, position, &error)),
+        // The permits stay with the read and its result, even if the caller goes away. A job must not own its queue, or one that
+        // never runs would keep the store open.
+        let Self { of_all, of_batches, queue } = self;
+        match queue.run(move || (read(), (of_all, of_batches))).await {
+            Some((read, _permits)) => read.map_err(|error| read_error(operation, position, &error)),
             None => Err(RpcError::internal("the read was broken off: the node stops")),
         }
     }

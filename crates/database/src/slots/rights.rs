@@ -1,8 +1,9 @@
 //! Who may use which slot. The role `replication` may use all. Any other user has the logical slots that it has created, and reads
 //! them with its own grants, as it would a watch (INV-RIGHTS).
 
-use understudy_api::error::RpcError;
+use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Engine, Slot, SlotOwner};
+use understudy_member::audit;
 use understudy_member::view::NodeView;
 use understudy_rules::access::{BuiltIn, Caller, KeyUse, Need, check};
 use understudy_store::KeySet;
@@ -38,7 +39,6 @@ impl Rights {
     /// The slot of somebody else needs the role.
     pub fn check_owner(
         &self,
-        guard: &Guard,
         caller: &Caller,
         operation: &str,
         engine: &Engine,
@@ -46,7 +46,11 @@ impl Rights {
     ) -> Result<(), RpcError> {
         let Some(owner) = self.owner() else { return Ok(()) };
         if engine.catalog().get().slots.get(name).is_some_and(|slot| slot.owner.as_ref() != Some(owner)) {
-            guard.authorize(caller, operation, Need::Replication, RequestTarget::Primary)?;
+            let why = format!(
+                "slot {name} is not one of user {}; choose another name, or ask for the role replication",
+                owner.user
+            );
+            return Err(refusal(caller, operation, &why));
         }
         Ok(())
     }
@@ -57,6 +61,12 @@ impl Rights {
         }
         Ok(())
     }
+}
+
+pub(super) fn refusal(caller: &Caller, operation: &str, why: &str) -> RpcError {
+    let error = RpcError::new(Reason::PermissionDenied, format!("{operation} is refused: {why}"));
+    audit::refusal(caller, operation, &error);
+    error
 }
 
 pub(super) fn key_uses(keys: Option<&KeySet>) -> Vec<KeyUse<'_>> {

@@ -88,12 +88,12 @@ impl Database {
             self.confirmed_primary(OPERATION, address.cluster, after, deadline).await?;
         let name = &address.name;
         let turn = self.slots.consumers.turn(OPERATION, name, timeline, deadline).await?;
-        rights.check_owner(&self.guard, caller, OPERATION, &engine, name)?;
+        rights.check_owner(caller, OPERATION, &engine, name)?;
         turn.check_free_for(Some(&consumer))?;
         // This writes nothing. It waits for the commits of earlier calls that gave up their turn at their deadline.
         let stay = SlotAction::Advance { position: Position::default(), is_lazy: true };
         self.change_slot(OPERATION, name, stay, None, deadline).await?;
-        rights.check_owner(&self.guard, caller, OPERATION, &engine, name)?;
+        rights.check_owner(caller, OPERATION, &engine, name)?;
         let slot = usable_slot(&engine, name)?;
         rights.check_keys(&self.guard, caller, OPERATION, &slot)?;
         let position = after.unwrap_or(slot.confirmed);

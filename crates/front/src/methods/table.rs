@@ -166,7 +166,7 @@ pub(super) const ROWS: &[(&str, Method)] = &[
     ("/understudy.v1.Pipeline/Run", APPLICATION.two_way().bytes(PIPELINE_MESSAGE_BYTES_MAX).untraced()),
     ("/understudy.v1.Leases/Grant", APPLICATION.commit()),
     ("/understudy.v1.Leases/KeepAlive", APPLICATION.keep_alive()),
-    ("/understudy.v1.Leases/KeepAliveMany", APPLICATION.keep_alive().bytes(16 << 10)),
+    ("/understudy.v1.Leases/KeepAliveMany", APPLICATION.keep_alive().fields(Shape::Flat).bytes(16 << 10)),
     ("/understudy.v1.Leases/Revoke", APPLICATION.commit().reserve()),
     ("/understudy.v1.Leases/Show", APPLICATION.read().reserve()),
     ("/understudy.v1.Leases/List", APPLICATION.read().reserve()),

@@ -18,6 +18,11 @@ pub fn default_memory(machine_bytes: u64, cgroup_bytes: Option<u64>) -> u64 {
     (bytes >> 20 << 20).max(MEMORY_BYTES_MIN)
 }
 
+/// The limits of small answers, large answers, the pages of scans, and pages with one large value.
+pub fn answer_classes(answer_bytes: usize) -> [usize; 4] {
+    [answer_bytes / 2, answer_bytes, answer_bytes, answer_bytes / 2]
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
     /// For the store's data, index and filter blocks.
@@ -38,7 +43,7 @@ pub struct MemoryPlan {
     pub small_commit_bytes: usize,
     pub small_other_bytes: usize,
     pub large_request_bytes: usize,
-    /// Answers that clients have not taken yet.
+    /// Large answers that clients have not taken yet. The other [`answer_classes`] follow from it.
     pub answer_bytes: usize,
     /// The largest answer to a range of etcd's API. One answer may go beyond `answer_bytes`.
     pub range_bytes: usize,
@@ -73,7 +78,7 @@ impl MemoryPlan {
             small_commit_bytes: share(64, 0, limits::SMALL_COMMIT_REQUESTS_BYTES_MAX),
             small_other_bytes: share(128, 0, limits::SMALL_OTHER_REQUESTS_BYTES_MAX),
             large_request_bytes: share(16, 32 * MIB, limits::LARGE_REQUESTS_BYTES_MAX),
-            answer_bytes: share(16, 0, limits::ANSWER_BYTES_MAX),
+            answer_bytes: share(36, 20 * MIB, limits::ANSWER_BYTES_MAX),
             range_bytes: share(32, 0, 256 * MIB),
             upload_bytes: share(16, 48 * MIB, 256 * MIB),
             store_reads: share(64 * MIB, 8, 64),
@@ -104,7 +109,8 @@ mod tests {
             let store = plan.block_cache_bytes + plan.write_buffer_bytes + plan.wal_ring_bytes;
             let requests = (plan.commit_requests + plan.other_requests) * (16 << 10)
                 + (plan.small_commit_bytes + plan.small_other_bytes + plan.large_request_bytes);
-            let reads = plan.answer_bytes + plan.range_bytes + plan.store_reads * limits::VALUE_BYTES_MAX;
+            let answers: usize = answer_classes(plan.answer_bytes).iter().sum();
+            let reads = answers + plan.range_bytes + plan.store_reads * limits::VALUE_BYTES_MAX;
             // What is not planned hardly grows with the memory.
             let room = (memory / 5).min(640 << 20).max(memory / 10);
             assert!((store + requests + reads) as u64 + plan.queue_bytes + room <= memory, "{memory}: {plan:?}");

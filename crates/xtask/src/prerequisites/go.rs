@@ -9,18 +9,20 @@ use super::{etcd, install_packages, tools_dir};
 use crate::cargo;
 
 const DEBIAN_SOURCES: &str = "/usr/share/gocode";
-const PACKAGES: [&str; 5] =
-    ["golang-go", "golang-google-grpc-dev", "golang-google-protobuf-dev", "protoc-gen-go", "protoc-gen-go-grpc"];
+/// Each package with one of its files. With version 1.3 of its protobuf library, gRPC cannot send what the generator writes.
+const PACKAGES: [(&str, &str); 5] = [
+    ("golang-go", "/usr/bin/go"),
+    ("golang-github-golang-protobuf-1-5-dev", "/usr/share/doc/golang-github-golang-protobuf-1-5-dev"),
+    ("golang-google-grpc-dev", "/usr/share/gocode/src/google.golang.org/grpc"),
+    ("protoc-gen-go", "/usr/bin/protoc-gen-go"),
+    ("protoc-gen-go-grpc", "/usr/bin/protoc-gen-go-grpc"),
+];
 
 /// Returns the path of the binary. Also checks the formatting and the lints.
 pub fn build_example() -> Result<PathBuf> {
     etcd::protoc()?;
-    if !["/usr/bin/go", "/usr/bin/protoc-gen-go", "/usr/bin/protoc-gen-go-grpc"]
-        .iter()
-        .all(|file| Path::new(file).exists())
-        || !Path::new(DEBIAN_SOURCES).join("src/google.golang.org/grpc").exists()
-    {
-        install_packages(&PACKAGES)?;
+    if !PACKAGES.iter().all(|(_, file)| Path::new(file).exists()) {
+        install_packages(&PACKAGES.map(|(package, _)| package))?;
     }
 
     let dir = tools_dir().join("go");

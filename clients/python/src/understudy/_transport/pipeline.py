@@ -41,6 +41,8 @@ MESSAGE_BYTES_MAX = 256 << 10
 FRAMING_BYTES = 48
 TICK = 0.025
 """One timer serves the deadlines of all calls."""
+DRAIN_TIME = 0.05
+"""How long the other calls get before a stream with a cancelled write ends. They are then sent again."""
 
 Answer = asyncio.Future[Any]
 """The response, an `Error`, or None if the call was not carried out."""
@@ -107,8 +109,8 @@ class _Stream:
         self._call = call
         self._loop = asyncio.get_running_loop()
         self._last_id = 0
-        self._pending: dict[int, tuple[Answer, float, float, bool]] = {}
-        """By id, oldest first: the answer, the beginning, the deadline, and whether the call has chosen a replica."""
+        self._pending: dict[int, tuple[Answer, float, float, bool, str]] = {}
+        """By id: the answer, the beginning, the deadline, whether the call has chosen a replica, and its field."""
         self._unsent: dict[int, dict[str, Any]] = {}
         self._unsent_bytes = 0
         self._has_unsent = asyncio.Event()
@@ -116,6 +118,8 @@ class _Stream:
         self._period = (time.monotonic(), 0)
         """When it began, and the last id at that time."""
         self._wait: Wait | None = None
+        self._ticked_at = time.monotonic()
+        self._ends_at = math.inf
 
     def send(self, field: str, request: Any, timeout: float, now: float, is_replica: bool) -> Answer | None:
         if field == "scan" and (now < self._no_scans_until or not 0 < request.limit <= SCAN_ENTRIES_MAX):
@@ -132,7 +136,7 @@ class _Stream:
 
         answer = self._loop.create_future()
         self._last_id = call_id
-        self._pending[call_id] = (answer, now, now + timeout, is_replica)
+        self._pending[call_id] = (answer, now, now + timeout, is_replica, field)
         if not self._unsent:
             self._has_unsent.set()
         self._unsent[call_id] = fields
@@ -212,23 +216,35 @@ class _Stream:
         return None if isinstance(error, (Unauthenticated, LimitExceeded, InvalidArgument)) else error
 
     def _tick(self) -> None:
-        if not self.is_open:
+        if self._call is None:
             return
         now = time.monotonic()
-        self._end_late_calls(now)
-        overdue = [is_replica for _, began, _, is_replica in self._pending.values() if now > began + ANSWER_TIME]
+        # After a stall of the loop, answers may have arrived that the reader has not seen yet.
+        heard_at = now if now < self._ticked_at + 2 * TICK else self._ticked_at
+        self._ticked_at = now
+        self._end_late_calls(heard_at)
+        overdue = [call[3] for call in self._pending.values() if heard_at > call[1] + ANSWER_TIME]
         self._note_overdue(all(overdue) if overdue else None)
+
+        # The node drops a write that still waits only when its stream ends.
+        if any(call[0].cancelled() and call[4] == "txn" and now > call[1] + TICK for call in self._pending.values()):
+            self._end_at(now if all(call[0].done() for call in self._pending.values()) else now + DRAIN_TIME)
 
         began, first_id = self._period
         if now > began + PERIOD:
             self._period = (now, self._last_id)
             if self._last_id - first_id < KEEPING_CALLS and not self._pending:
-                self.is_open = False
-                self._call.cancel()
+                self._end_at(now)
+        if now >= self._ends_at:
+            self._call.cancel()
         self._loop.call_later(TICK, self._tick)
 
+    def _end_at(self, latest: float) -> None:
+        self.is_open = False
+        self._ends_at = min(self._ends_at, latest)
+
     def _end_late_calls(self, now: float) -> None:
-        late = [call_id for call_id, (_, _, deadline, _) in self._pending.items() if now >= deadline]
+        late = [call_id for call_id, call in self._pending.items() if now >= call[2]]
         for call_id in late:
             answer = self._pending.pop(call_id)[0]
             kind = Unavailable if self._unsent.pop(call_id, None) else wire.NoAnswer

@@ -42,6 +42,7 @@ async fn a_user_has_only_its_own_logical_slots_on_keys_that_it_may_read() {
     for (caller, name) in [(&bob, "mail"), (&ann, "admins")] {
         let denied = Reason::PermissionDenied;
         assert_eq!(reason(database.consume_slot(caller, &slot(name), id("c"), None, later()).await), denied);
+        assert_eq!(reason(database.release_slot(caller, &slot(name).name, &id("c"), later()).await), denied);
         assert_eq!(reason(database.advance_slot(caller, &slot(name), None, None, later()).await), denied);
         assert_eq!(reason(database.drop_slot(caller, &slot(name), None, None, later()).await), denied);
     }

@@ -16,7 +16,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1::{self, ScanRequest, ScanResponse};
 use understudy_database::READ_DEADLINE;
 use understudy_database::forward::{RequestKind, Target};
-use understudy_database::memory::HeldPages;
+use understudy_database::memory::{HeldPages, SMALL_BYTES_MAX};
 use understudy_front::call::Call;
 use understudy_types::limits::KEY_BYTES_MAX;
 
@@ -40,9 +40,16 @@ pub async fn routed(service: &DataService, call: Call, scan: ScanRequest) -> Res
     }
 
     let service = service.clone();
+    let reservation = call.reservation.clone();
     let later = stream::try_unfold(rest, move |rest| next_part(service.clone(), call.clone(), Arc::clone(&held), rest));
-    // Only the first page of a scan may be empty.
-    Ok(Box::pin(first.chain(later.try_flatten().try_filter(|page| std::future::ready(!page.entries.is_empty())))))
+    // Only the first page of a scan may be empty. The next page waits for the memory of the last, so that goes with it.
+    let later = later.try_flatten().try_filter(move |page| {
+        if page.entries.is_empty() {
+            drop(reservation.take());
+        }
+        std::future::ready(!page.entries.is_empty())
+    });
+    Ok(Box::pin(first.chain(later)))
 }
 
 async fn next_part(
@@ -100,7 +107,7 @@ async fn attempt(
     let last = page.entries.last_key().map_err(|error| RpcError::internal(format!("a page is malformed: {error}")))?;
     let rest = last.and_then(|last| rest_after(scan, &page, last));
 
-    if rest.is_some() && !call.reservation.is_for_one_message() {
+    if (rest.is_some() || page.encoded_len() > SMALL_BYTES_MAX) && !call.reservation.is_for_one_message() {
         let memory = call.reservation.for_pages();
         if !memory.try_fit(page.encoded_len()) {
             memory.wait_for(page.encoded_len()).await?;

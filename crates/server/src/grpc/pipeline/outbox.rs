@@ -273,10 +273,10 @@ mod tests {
 
     #[test]
     fn results_beyond_the_budget_are_refused_and_commits_are_still_answered() {
-        let (outbox, mut frames) = outbox(MESSAGE_BYTES_MAX);
+        let (outbox, mut frames) = outbox(MESSAGE_BYTES_MAX / 2);
         let txn = v1::TxnResponse { token: vec![0; 1_000].into(), ..Default::default() };
         let commit = Answer::Commit(v1::CommitResponse::default());
-        for result in [value(MESSAGE_BYTES_MAX), value(1_000), value(1), Answer::Txn(txn), commit] {
+        for result in [value(MESSAGE_BYTES_MAX - 500), value(1_000), value(1), Answer::Txn(txn), commit] {
             answer(&outbox, result);
         }
         outbox.flush();
