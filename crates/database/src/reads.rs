@@ -13,7 +13,6 @@
 
 mod get;
 mod point;
-mod queue;
 pub mod ranges;
 pub mod scan;
 pub(crate) mod threads;

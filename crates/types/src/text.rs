@@ -48,8 +48,13 @@ pub fn is_plain_ascii(bytes: &[u8]) -> bool {
 
 /// Like [`one_line`], but keeps the line ends.
 pub fn escape_lines(text: &str) -> Cow<'_, str> {
-    let is_plain = text.bytes().fold(true, |is_plain, byte| is_plain & matches!(byte, b' '..=b'~' | b'\n'));
-    if is_plain { text.into() } else { text.split('\n').map(one_line).collect::<Vec<_>>().join("\n").into() }
+    let is_plain =
+        |part: &str| part.bytes().fold(true, |is_plain, byte| is_plain & matches!(byte, b' '..=b'~' | b'\n'));
+    if text.split('…').all(is_plain) {
+        text.into()
+    } else {
+        text.split('\n').map(one_line).collect::<Vec<_>>().join("\n").into()
+    }
 }
 
 /// The first `chars_max` characters of a text, followed by three dots if there are more.

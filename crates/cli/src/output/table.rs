@@ -37,8 +37,11 @@ impl Column {
         let start = self.texts.len();
         write!(self.texts, "{cell}").expect("writing to a string does not fail");
 
-        let mut width = self.texts.len() - start;
-        if !is_plain_ascii(&self.texts.as_bytes()[start..]) {
+        // A long value is cut, and ends with an ellipsis.
+        let text = &self.texts[start..];
+        let whole = text.strip_suffix('…').unwrap_or(text);
+        let mut width = whole.len() + usize::from(whole.len() < text.len());
+        if !is_plain_ascii(whole.as_bytes()) {
             let escaped = one_line(&self.texts.split_off(start));
             width = escaped.width();
             self.texts += &escaped;

@@ -12,7 +12,6 @@ use understudy_member::trace;
 use understudy_rules::writes::Flow;
 use understudy_types::Position;
 
-use super::queue::ReadQueue;
 use crate::share::{Permit, Share};
 use crate::{activity, write};
 
@@ -51,40 +50,30 @@ pub(crate) struct StoreThreads {
     all: Share,
     /// A batch takes one of these first.
     batches: Share,
-    short_queue: ReadQueue,
-    batch_queue: ReadQueue,
 }
 
 /// The right to run one read.
 pub(crate) struct StoreThread {
-    of_all: Permit,
-    of_batches: Option<Permit>,
-    queue: ReadQueue,
+    _of_all: Permit,
+    _of_batches: Option<Permit>,
 }
 
 impl StoreThreads {
     pub fn new(threads: usize) -> Self {
         let for_short_reads = (threads / SHORT_READ_SHARE).max(1);
         let doing = "reads of the store are in progress";
-        Self {
-            all: Share::new(threads, doing),
-            batches: Share::new(threads.saturating_sub(for_short_reads), doing),
-            short_queue: ReadQueue::new(),
-            batch_queue: ReadQueue::new(),
-        }
+        Self { all: Share::new(threads, doing), batches: Share::new(threads.saturating_sub(for_short_reads), doing) }
     }
 
     pub async fn take(&self, Turn { flow, is_batch }: Turn) -> StoreThread {
         let of_batches = if is_batch { Some(self.batches.wait_for(flow, 1).await) } else { None };
-        let queue = if is_batch { &self.batch_queue } else { &self.short_queue }.clone();
-        StoreThread { of_all: self.all.wait_for(flow, 1).await, of_batches, queue }
+        StoreThread { _of_all: self.all.wait_for(flow, 1).await, _of_batches: of_batches }
     }
 
     /// A thread that no other read waits for, to read ahead.
     pub fn take_spare(&self, flow: Flow) -> Option<StoreThread> {
         let of_batches = self.batches.try_take(flow, 1)?;
-        let queue = self.batch_queue.clone();
-        Some(StoreThread { of_all: self.all.try_take(flow, 1)?, of_batches: Some(of_batches), queue })
+        Some(StoreThread { _of_all: self.all.try_take(flow, 1)?, _of_batches: Some(of_batches) })
     }
 
     /// Waits for a thread, and runs `read` on it.
@@ -108,12 +97,10 @@ impl StoreThread {
         position: Position,
         read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, RpcError> {
-        // The permits stay with the read and its result, even if the caller goes away. A job must not own its queue, or one that
-        // never runs would keep the store open.
-        let Self { of_all, of_batches, queue } = self;
-        match queue.run(move || (read(), (of_all, of_batches))).await {
-            Some((read, _permits)) => read.map_err(|error| read_error(operation, position, &error)),
-            None => Err(RpcError::internal("the read was broken off: the node stops")),
+        // The permits stay with the read and its result, even if the caller goes away.
+        match tokio::task::spawn_blocking(move || (read(), self)).await {
+            Ok((read, _thread)) => read.map_err(|error| read_error(operation, position, &error)),
+            Err(_) => Err(RpcError::internal("the read was broken off: the node stops")),
         }
     }
 }
