@@ -1,11 +1,12 @@
 """Repeats a call until it succeeds, is refused, or its time is over."""
 
+import asyncio
 import logging
 import math
 import random
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -29,6 +30,8 @@ MESSAGE_TIME = 1.3
 """A stream has a message about once a second."""
 QUIET_TIME = 60
 """A quiet stream has a message this often. Thousands of messages in each second would keep Python from other work."""
+OPENINGS_MAX = 100
+"""Watches that open at once. After a failover, thousands would make each other overdue, and begin again."""
 REPLICA_WAIT = 0.5
 """A read that waits for a position gives a preferred node this long."""
 DRAINED_WAIT = 0.1
@@ -105,6 +108,7 @@ class Router:
         self._shell_addresses = shell_addresses
         self._pipelined = FIELDS if isinstance(runtime, Tasks) else {}
         self._pipelines: dict[str, Pipeline] = {}
+        self._openings = asyncio.Semaphore(OPENINGS_MAX) if isinstance(runtime, Tasks) else nullcontext()
 
     async def call(
         self, method: str, request: Message, timeout: float, needs_primary: bool = True, preference: str = "primary"
@@ -136,6 +140,12 @@ class Router:
         may_be_quiet: bool = False,
     ) -> tuple[Stream | None, Any]:
         """Returns a stream and its first message. There is no stream if that message is the only one."""
+        async with self._openings if may_be_quiet else nullcontext():
+            return await self._open(method, request, deadline, needs_primary, preference, may_be_quiet)
+
+    async def _open(
+        self, method: str, request: Message, deadline: float, needs_primary: bool, preference: str, may_be_quiet: bool
+    ) -> tuple[Stream | None, Any]:
         isolation.check(self._shell_addresses)
         began = time.monotonic()
         first = await self._begin(method, request, began, deadline - began, needs_primary, preference)
