@@ -270,16 +270,22 @@ async def transact(
     rerun_until = time.monotonic() + timeout
     transaction = Transaction(session, rerun_until)
     runs = 0
-    while True:
-        runs += 1
-        result = await transaction._run(function)
-        if await transaction._commit(durability, resolve_for):
-            if runs > 1:
-                session.contention.ease()
-            return Transacted(result, transaction._position or Position(0, 0), transaction._token, runs)
+    ticket = None
+    try:
+        while True:
+            runs += 1
+            began = time.monotonic()
+            result = await transaction._run(function)
+            if await transaction._commit(durability, resolve_for):
+                return Transacted(result, transaction._position or Position(0, 0), transaction._token, runs)
 
-        pause = session.contention.pause_after(runs)
-        if time.monotonic() + pause >= rerun_until:
-            raise Conflict("not written: others kept changing what the transaction read; read less, or allow more time")
-        await session.runtime.sleep(pause)
-        transaction = Transaction(session, max(transaction._deadline, time.monotonic() + LATE_TIME))
+            ticket = session.contention.join() if ticket is None else ticket
+            pause = session.contention.pause(ticket, time.monotonic() - began)
+            if time.monotonic() + pause >= rerun_until:
+                why = "others kept changing what the transaction read"
+                raise Conflict(f"not written: {why}; read less, or allow more time")
+            await session.runtime.sleep(pause)
+            transaction = Transaction(session, max(transaction._deadline, time.monotonic() + LATE_TIME))
+    finally:
+        if ticket is not None:
+            session.contention.leave(ticket)

@@ -1,43 +1,49 @@
 //! The pause after a conflict of [`crate::Client::transact`].
 //!
-//! All transactions of a client share one window, which grows while their reruns fail, and shrinks while they succeed. With a window
-//! of its own, a loser would pause for much longer than each newcomer. Here a transaction pauses less with each conflict.
+//! A transaction pauses for about one run of each that has had its first conflict earlier. So the oldest loser of a client goes
+//! first, and none waits for all later ones.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use crate::transport::call::random_bytes;
 
-const WINDOW_MIN: Duration = Duration::from_millis(2);
-const WINDOW_MAX: Duration = Duration::from_millis(250);
-/// The window begins again after this time without a conflict.
-const FORGET_TIME: Duration = Duration::from_secs(2);
+/// For the first in line, which may compete with the first of another client.
+const JITTER_MAX: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// The window, and the time of the last conflict.
+/// The tickets of the transactions that have met a conflict.
 #[derive(Default)]
-pub(crate) struct Contention(Mutex<Option<(Duration, Instant)>>);
+pub(crate) struct Contention(Mutex<BTreeSet<u64>>);
+
+/// Dropping it leaves the line.
+pub(crate) struct Place<'a> {
+    line: &'a Contention,
+    ticket: u64,
+}
 
 impl Contention {
-    /// Notes that the last of `runs` has met a conflict, and returns a random pause.
-    pub(crate) fn pause_after(&self, runs: u32) -> Duration {
-        self.longest_pause_after(runs) * u32::from(u16::from_le_bytes(random_bytes())) / u32::from(u16::MAX)
+    pub(crate) fn join(&self) -> Place<'_> {
+        let mut tickets = self.0.lock();
+        let ticket = tickets.last().map_or(0, |last| last + 1);
+        tickets.insert(ticket);
+        Place { line: self, ticket }
     }
+}
 
-    fn longest_pause_after(&self, runs: u32) -> Duration {
-        let mut state = self.0.lock();
-        let window = state.filter(|(_, at)| at.elapsed() < FORGET_TIME).map_or(WINDOW_MIN, |(window, _)| window);
-        let window = if runs > 1 { (window * 3 / 2).min(WINDOW_MAX) } else { window };
-        *state = Some((window, Instant::now()));
-        (window / runs).max(WINDOW_MIN)
+impl Place<'_> {
+    pub(crate) fn pause(&self, run_time: Duration) -> Duration {
+        let ahead = u32::try_from(self.line.0.lock().range(..self.ticket).count()).unwrap_or(u32::MAX);
+        let half = run_time.saturating_mul(ahead).min(PAUSE_MAX) / 2;
+        half + (half + JITTER_MAX) * u32::from(u16::from_le_bytes(random_bytes())) / u32::from(u16::MAX)
     }
+}
 
-    /// Notes that a rerun has succeeded. A first run may have nothing to do with the contended keys.
-    pub(crate) fn ease(&self) {
-        if let Some((window, _)) = &mut *self.0.lock() {
-            *window = (*window / 2).max(WINDOW_MIN);
-        }
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        self.line.0.lock().remove(&self.ticket);
     }
 }
 
@@ -45,17 +51,15 @@ impl Contention {
 mod tests {
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn a_loser_pauses_no_longer_than_a_newcomer() {
+    #[test]
+    fn the_oldest_loser_pauses_least() {
+        let run_time = Duration::from_millis(10);
         let contention = Contention::default();
-        for runs in 2..20 {
-            assert!(contention.longest_pause_after(runs) <= contention.longest_pause_after(1));
-        }
-        assert_eq!(contention.longest_pause_after(1), WINDOW_MAX);
-        contention.ease();
-        assert_eq!(contention.longest_pause_after(1), WINDOW_MAX / 2);
-
-        tokio::time::advance(FORGET_TIME).await;
-        assert_eq!(contention.longest_pause_after(1), WINDOW_MIN);
+        let mut places = Vec::from_iter((0..64).map(|_| contention.join()));
+        assert!(places[0].pause(run_time) <= JITTER_MAX);
+        assert!(places[1].pause(run_time) > JITTER_MAX);
+        assert!(places[63].pause(run_time) <= PAUSE_MAX + JITTER_MAX);
+        places.remove(0);
+        assert!(places[0].pause(run_time) <= JITTER_MAX);
     }
 }

@@ -385,18 +385,17 @@ impl Client {
     ) -> Result<Transacted<T>, E> {
         let (began, deadline) = (Instant::now(), options.deadline.unwrap_or(self.options().deadline));
         let mut runs = 0_u32;
+        let mut place = None;
         loop {
+            let run_began = Instant::now();
             runs = runs.saturating_add(1);
             let mut transaction = Transaction::new(self.clone(), options.token);
             let value = body.clone()(&mut transaction).await?;
             if let Some((position, token)) = transaction.commit(options).await? {
-                if runs > 1 {
-                    self.contention().ease();
-                }
                 return Ok(Transacted { value, position, token, runs });
             }
 
-            let pause = self.contention().pause_after(runs);
+            let pause = place.get_or_insert_with(|| self.contention().join()).pause(run_began.elapsed());
             if began.elapsed() + pause >= deadline {
                 let why =
                     format!("others changed what the transaction read, in {runs} runs; read less, or allow more time");
