@@ -1,10 +1,11 @@
 //! Times a command that concerns all keys of a file, as an operator runs it: with `understudy`, or with `psql`.
 //!
-//! Each turn prepares the keys that its command needs, so the rows do not depend on each other.
+//! Each turn has a new prefix, and prepares the keys that its command needs. So it meets no old versions of an earlier turn.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -22,12 +23,11 @@ const INPUT: &str = "input.csv";
 const OUTPUT: &str = "output.txt";
 
 pub async fn measure(servers: &Servers, system: &System, bulk: Bulk, options: &Options) -> Result<Turn> {
-    let operator = Operator { servers, system, options };
+    static FOLDERS: AtomicU32 = AtomicU32::new(0);
+
+    let folder = format!("bulk{:04}", FOLDERS.fetch_add(1, Ordering::Relaxed));
+    let operator = Operator { servers, system, options, folder };
     operator.write_input()?;
-    operator.run(Bulk::Delete).await?;
-    if system.api == Api::Postgres {
-        servers.postgres()?.sql("VACUUM kv")?;
-    }
     if bulk != Bulk::Load {
         operator.run(Bulk::Load).await?;
     }
@@ -41,7 +41,8 @@ pub async fn measure(servers: &Servers, system: &System, bulk: Bulk, options: &O
     if bulk != Bulk::Scan {
         operator.run(Bulk::Scan).await?;
     }
-    let lines = fs::read_to_string(servers.dir().join(OUTPUT))?.lines().filter(|line| line.contains("bulk/")).count();
+    let lines =
+        fs::read_to_string(servers.dir().join(OUTPUT))?.lines().filter(|line| line.contains(&operator.folder)).count();
     let expected = if bulk == Bulk::Delete { 0 } else { keys };
     ensure!(lines as u64 == expected, "the command has left {lines} keys instead of {expected}");
     Ok(vec![Sample { elapsed, ..Sample::default() }])
@@ -51,13 +52,15 @@ struct Operator<'a> {
     servers: &'a Servers,
     system: &'a System,
     options: &'a Options,
+    /// The prefix of the keys, without its slash.
+    folder: String,
 }
 
 impl Operator<'_> {
     fn write_input(&self) -> Result<()> {
         let mut text = "key,value\n".to_owned();
         for number in 0..self.servers.dataset.keys {
-            write!(text, "bulk/{number:012},")?;
+            write!(text, "{}/{number:08},", self.folder)?;
             text.extend(std::iter::repeat_with(fastrand::alphanumeric).take(self.servers.dataset.value_bytes));
             text.push('\n');
         }
@@ -76,7 +79,7 @@ impl Operator<'_> {
 
     /// PostgreSQL has no undo, so it loads the file again.
     fn psql(&self, bulk: Bulk) -> Result<Command> {
-        let keys = "kv WHERE key >= 'bulk/' AND key < 'bulk0'";
+        let keys = format!("kv WHERE key >= '{0}/' AND key < '{0}0'", self.folder);
         let statement = match bulk {
             Bulk::Load | Bulk::Undo => format!("\\copy kv FROM {INPUT} CSV HEADER"),
             Bulk::Scan => {
@@ -94,11 +97,12 @@ impl Operator<'_> {
         let mut command = Command::new(servers::binary(self.system.kind, self.options)?);
         command.env_clear().current_dir(self.servers.dir());
         command.env("UNDERSTUDY_ENDPOINTS", self.servers.target(Api::RustClient).addresses.join(","));
+        let prefix = &format!("{}/", self.folder);
         match bulk {
             Bulk::Load => command.args(["load", INPUT]),
-            Bulk::Scan => command.args(["scan", "bulk/"]),
-            Bulk::Delete => command.args(["delete", "--prefix", "bulk/"]),
-            Bulk::Undo => command.args(["undo", &self.first_deletion()?, "--series", "--prefix", "bulk/", "--apply"]),
+            Bulk::Scan => command.args(["scan", prefix]),
+            Bulk::Delete => command.args(["delete", "--prefix", prefix]),
+            Bulk::Undo => command.args(["undo", &self.first_deletion()?, "--series", "--prefix", prefix, "--apply"]),
         };
         Ok(command)
     }

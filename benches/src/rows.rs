@@ -38,6 +38,7 @@ pub static ROWS: &[Row] = &[
     load("queue", CACHED, Call::Job, 16, "jobs of a queue (put, read the first, delete)"),
     pipeline("pipeline-queue", CACHED, Call::Job, 256, "jobs of a queue through one Rust client"),
     load("large-commits", CACHED, Call::LargePut, 16, "commits of 100 kB"),
+    load("scans-mixed", CACHED, Call::ScanOrPut, 64, "90 % scans of 50 keys, 10 % overwrites of these keys"),
     load("scans-1", Dataset { overwrites: 0, ..CACHED }, Call::Scan, 64, "scans of 50 keys with one version each"),
     load("scans-16", Dataset { overwrites: 15, ..CACHED }, Call::Scan, 64, "scans of 50 keys with 16 versions each"),
     load("lease-latency", Dataset { has_read_leases: true, ..CACHED }, Call::Get, 1, "a linearizable read with read leases"),
@@ -130,6 +131,8 @@ impl Load {
 pub enum Call {
     Get,
     Scan,
+    /// One call in ten is a put.
+    ScanOrPut,
     List,
     Put,
     /// Of a few keys outside the dataset.
@@ -224,9 +227,14 @@ impl Row {
             }
             Work::Load(load) if load.is_client_only => system.api == Api::RustClient,
             Work::Load(load) => match load.call {
-                Call::Get | Call::Scan | Call::Put | Call::SmallPut | Call::LargePut | Call::Batch | Call::NewBatch => {
-                    true
-                }
+                Call::Get
+                | Call::Scan
+                | Call::ScanOrPut
+                | Call::Put
+                | Call::SmallPut
+                | Call::LargePut
+                | Call::Batch
+                | Call::NewBatch => true,
                 Call::List | Call::Job | Call::YcsbGet { .. } | Call::YcsbScan { .. } => system.api != Api::Floor,
                 Call::WatchedPut => matches!(system.api, Api::RustClient | Api::Stub | Api::Etcd),
                 Call::Update | Call::StandbyGet => system.api == Api::Etcd,

@@ -79,7 +79,10 @@ impl Worker {
 
         match self.call {
             Call::Get | Call::StandbyGet => connection.get(dataset.random_key()).await?,
-            Call::Scan => scan(connection, fastrand::u64(..=dataset.keys - SCAN_KEYS), SCAN_KEYS).await?,
+            Call::ScanOrPut if fastrand::u8(..10) == 0 => connection.put(dataset.random_key(), new_value()).await?,
+            Call::Scan | Call::ScanOrPut => {
+                scan(connection, fastrand::u64(..=dataset.keys - SCAN_KEYS), SCAN_KEYS).await?
+            }
             Call::List => {
                 for first in (0..dataset.keys).step_by(PAGE_KEYS as usize) {
                     connection.scan(key(first)..key(dataset.keys), PAGE_KEYS.min(dataset.keys - first)).await?;

@@ -161,13 +161,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_black_hole_ends_the_connection() {
+    async fn a_black_hole_ends_the_connection_and_nothing_arrives_later() {
         const RETURN_NOTHING: u16 = 0x06;
-        let (mut stream, peer) = pair().await;
+        let (mut stream, mut peer) = pair().await;
         SockRef::from(&peer).attach_filter(&[SockFilter::new(RETURN_NOTHING, 0, 0, 0)]).unwrap();
 
         stream.write_all(b"lost").await.unwrap();
         let error = timeout(Duration::from_secs(30), stream.read_u8()).await.unwrap().unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+
+        SockRef::from(&peer).detach_filter().unwrap();
+        drop(stream);
+        assert_eq!(peer.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     }
 }

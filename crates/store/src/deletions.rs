@@ -12,6 +12,8 @@ use crate::KeyRange;
 const SPANS_MAX: usize = 4_096;
 /// What a merge leaves on each side of the GC horizon.
 const MERGED_SPANS_MAX: usize = 512;
+/// A commit with more deletions than [`MERGED_SPANS_MAX`] is merged to this many spans at once, so that it causes no merge of the others.
+const LARGE_COMMIT_SPANS_MAX: usize = 64;
 /// Keys are truncated to this length, which keeps their order.
 const KEY_BYTES_MAX: usize = 128;
 
@@ -27,6 +29,13 @@ pub(crate) struct Span {
 impl Span {
     fn overlaps(&self, keys: &KeyRange) -> bool {
         truncated(&keys.start) <= &self.last[..] && keys.end.as_ref().is_none_or(|end| self.first < *end)
+    }
+
+    /// A copy that does not keep its record in memory.
+    fn detached(self) -> Self {
+        let first = Bytes::copy_from_slice(&self.first);
+        let last = if self.last == first { first.clone() } else { Bytes::copy_from_slice(&self.last) };
+        Self { first, last, ..self }
     }
 
     /// `next` must not begin before this span.
@@ -56,14 +65,22 @@ impl DeletionSummary {
         let mut unchanged = self.spans.len();
         for decoded in records {
             let Record::Commit(commit) = &decoded.record else { continue };
-            for op in &commit.ops {
-                let Op::Delete { key } = op else { continue };
+            let span_of = |op: &Op| {
+                let Op::Delete { key } = op else { return None };
+                let key = key.slice(..truncated(key).len());
+                Some(Span { first: key.clone(), last: key, oldest: decoded.end, newest: decoded.end })
+            };
+            let mut spans = Vec::from_iter(commit.ops.iter().filter_map(span_of));
+            if spans.len() > MERGED_SPANS_MAX {
+                spans = merged(spans, LARGE_COMMIT_SPANS_MAX);
+            }
+
+            for span in spans {
                 if self.spans.len() >= SPANS_MAX {
                     self.shrink(horizon);
                     unchanged = 0;
                 }
-                let key = Bytes::copy_from_slice(truncated(key));
-                self.spans.push(Span { first: key.clone(), last: key, oldest: decoded.end, newest: decoded.end });
+                self.spans.push(span.detached());
             }
         }
         unchanged
@@ -72,8 +89,8 @@ impl DeletionSummary {
     /// Old and recent deletions stay apart, because a span of both would cover the quiet time between them.
     fn shrink(&mut self, horizon: Lsn) {
         let (old, recent) = self.spans.drain(..).partition(|span| span.newest <= horizon);
-        self.spans.extend(merged(old));
-        self.spans.extend(merged(recent));
+        self.spans.extend(merged(old, MERGED_SPANS_MAX));
+        self.spans.extend(merged(recent, MERGED_SPANS_MAX));
     }
 
     /// See [`Store::may_have_deleted`](crate::Store::may_have_deleted).
@@ -83,8 +100,8 @@ impl DeletionSummary {
     }
 }
 
-/// At most [`MERGED_SPANS_MAX`] spans that cover the given ones.
-fn merged(mut spans: Vec<Span>) -> Vec<Span> {
+/// At most `spans_max` spans that cover the given ones.
+fn merged(mut spans: Vec<Span>, spans_max: usize) -> Vec<Span> {
     spans.sort_by(|one, other| one.first.cmp(&other.first));
     spans.dedup_by(|next, kept| {
         let overlaps = next.first <= kept.last;
@@ -93,16 +110,16 @@ fn merged(mut spans: Vec<Span>) -> Vec<Span> {
         }
         overlaps
     });
-    if spans.len() <= MERGED_SPANS_MAX {
+    if spans.len() <= spans_max {
         return spans;
     }
 
     // The gap before a span is the wider, the shorter the prefix that the keys on its two sides share.
     let shared = |pair: &[Span]| pair[0].last.iter().zip(&pair[1].first).take_while(|(a, b)| a == b).count();
     let gaps: Vec<(usize, usize)> = std::iter::once(0).chain(spans.windows(2).map(shared)).zip(0..).collect();
-    let widest_closed = *gaps.clone().select_nth_unstable(MERGED_SPANS_MAX).1;
+    let widest_closed = *gaps.clone().select_nth_unstable(spans_max).1;
 
-    let mut kept: Vec<Span> = Vec::with_capacity(MERGED_SPANS_MAX);
+    let mut kept: Vec<Span> = Vec::with_capacity(spans_max);
     for (span, gap) in spans.into_iter().zip(gaps) {
         match kept.last_mut() {
             Some(last) if gap >= widest_closed => last.absorb(&span),
@@ -141,6 +158,20 @@ pub(crate) mod tests {
             let keys = if random.bool() { KeyRange::single(key) } else { KeyRange::prefix(key) };
             assert!(summary.may_have_deleted(&keys, Lsn::new(lsn - 1), Lsn::new(lsn)), "{keys:?} at {lsn}");
         }
+    }
+
+    #[test]
+    fn a_large_commit_takes_few_spans_and_covers_no_prefix_between_its_keys() {
+        let keys = Vec::from_iter((0..2_000).map(|number| Bytes::from(format!("{}/{number}", ["a", "c"][number % 2]))));
+        let ops = keys.iter().map(|key| Op::Delete { key: key.clone() }).collect();
+        let record = DecodedRecord { record: Record::Commit(CommitRecord::new(None, ops)), ..deletion(9, "") };
+        let mut summary = DeletionSummary::default();
+        summary.note(&[record], Lsn::INVALID);
+
+        assert!(summary.spans.len() <= LARGE_COMMIT_SPANS_MAX);
+        let is_reported = |keys: KeyRange| summary.may_have_deleted(&keys, Lsn::new(8), Lsn::new(9));
+        assert!(keys.into_iter().map(KeyRange::single).all(is_reported));
+        assert!(!is_reported(KeyRange::prefix("b/".into())));
     }
 
     #[test]

@@ -271,10 +271,14 @@ impl RocksStore {
         self.recent_writes.lock().offer(writes.iter().map(Write::version));
 
         // Reads also take these locks, so they are not held for the whole batch.
-        for write in writes {
-            self.shared.key_filters().insert(write.bits);
-            self.newest.note_write(write.bits, write.version());
-            self.shared.ordered.lock().note_write(write.version());
+        for part in writes.chunks(tuning::NOTED_WRITES_MAX) {
+            let mut filters = self.shared.key_filters();
+            part.iter().for_each(|write| filters.insert(write.bits));
+            drop(filters);
+
+            part.iter().for_each(|write| self.newest.note_write(write.bits, write.version()));
+            let mut ordered = self.shared.ordered.lock();
+            part.iter().for_each(|write| ordered.note_write(write.version()));
         }
         self.newest.note_all_written(until);
         self.shared.ordered.lock().note_all_written(until);

@@ -40,7 +40,6 @@ pub fn one_line(text: &str) -> String {
 }
 
 /// Whether all bytes are printable ASCII, so that they need no escaping and take one column each.
-#[inline]
 pub fn is_plain_ascii(bytes: &[u8]) -> bool {
     // Without an early exit, the compiler checks many bytes at once.
     bytes.iter().fold(true, |is_plain, byte| is_plain & (b' '..=b'~').contains(byte))

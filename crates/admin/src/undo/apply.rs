@@ -37,7 +37,7 @@ use super::{Outbox, UNDO, refused, whole};
 
 const PLAN_BYTES_MAX: usize = 32 << 20;
 /// Other commits wait while the sequencer checks these keys.
-const COMMIT_KEYS_MAX: usize = 500;
+const COMMIT_KEYS_MAX: usize = 1_000;
 /// With its metadata, this fits into the smallest segment. A larger value or group gets a commit of its own.
 const COMMIT_BYTES_MAX: usize = 128 << 10;
 /// The size in the WAL of keys that must go back together, unless a segment is smaller.

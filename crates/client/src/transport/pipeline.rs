@@ -23,20 +23,21 @@ use crate::transport::call::{Attempt, position};
 use crate::transport::link::Link;
 use crate::transport::nodes::{ANSWER_BYTES_MAX, kv};
 
-const SHORT_SCAN_ENTRIES_MAX: u64 = 200;
-/// A node that has declined a scan is too old, or has large values. Its next scans should not be made twice.
+const SHORT_SCAN_ENTRIES_MAX: u64 = 500;
+/// A node that has declined a scan has large values. Its next scans with such a limit should not be made twice.
 const SCAN_PAUSE: Duration = Duration::from_secs(5);
 
 /// A stream keeps the token with which it was opened, so a new token gets a new stream.
 pub(crate) struct NodePipeline {
     pipeline: Pipeline,
     token: Mutex<Option<HeaderValue>>,
-    scan_declined_at: Mutex<Option<Instant>>,
+    /// When a scan was last declined, and its limit.
+    declined_scan: Mutex<Option<(Instant, u64)>>,
 }
 
 impl NodePipeline {
     pub(crate) fn new() -> Self {
-        Self { pipeline: Pipeline::new(Handle::current()), token: Mutex::default(), scan_declined_at: Mutex::default() }
+        Self { pipeline: Pipeline::new(Handle::current()), token: Mutex::default(), declined_scan: Mutex::default() }
     }
 
     pub(crate) fn with_token(&self, token: Option<HeaderValue>) -> &Pipeline {
@@ -60,8 +61,8 @@ pub(crate) async fn short_scan(
     request: &v1::ScanRequest,
     left: Duration,
 ) -> Option<Result<v1::ScanResponse, Status>> {
-    let declined_at = &link.node_pipeline().scan_declined_at;
-    let is_paused = declined_at.lock().is_some_and(|time| time.elapsed() < SCAN_PAUSE);
+    let declined = &link.node_pipeline().declined_scan;
+    let is_paused = declined.lock().is_some_and(|(time, limit)| request.limit >= limit && time.elapsed() < SCAN_PAUSE);
     let is_short = (1..=SHORT_SCAN_ENTRIES_MAX).contains(&request.limit);
     if is_paused || !is_short || request.options.as_ref().is_some_and(may_wait) {
         return None;
@@ -70,7 +71,7 @@ pub(crate) async fn short_scan(
     let result = try_pipeline(link, request, left).await?;
     let refusal = result.as_ref().err().and_then(RpcError::from_status);
     if refusal.is_some_and(|error| matches!(error.reason, Reason::LimitExceeded | Reason::InvalidArgument)) {
-        *declined_at.lock() = Some(Instant::now());
+        *declined.lock() = Some((Instant::now(), request.limit));
         return None;
     }
     Some(result)

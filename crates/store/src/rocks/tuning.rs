@@ -110,6 +110,9 @@ pub(super) const NEWEST_SET_BYTES: usize = 2 << 10;
 /// Of a key and its stored value. For larger ones, the lookup is a small part of the cost.
 pub(super) const NEWEST_ENTRY_BYTES_MAX: usize = NEWEST_SET_BYTES / 2;
 
+/// The caches learn of so many writes at a time. Without a lock between them, their misses of the CPU's cache overlap.
+pub(super) const NOTED_WRITES_MAX: usize = 16;
+
 // Bloom filters in memory
 
 /// With 16 bits for each entry, a full filter mistakes one new entry in 200 for a known one.

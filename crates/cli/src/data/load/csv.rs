@@ -65,7 +65,11 @@ pub fn announced_separator(line: &[u8]) -> Option<u8> {
 
 /// Whether `title` is that of the column `name` in base64 or as text; `None` if it is another column.
 fn is_base64_column(title: &str, name: &str) -> Option<bool> {
-    match title.trim().to_ascii_lowercase().strip_prefix(name)? {
+    let (start, rest) = title.trim().split_at_checked(name.len())?;
+    if !start.eq_ignore_ascii_case(name) {
+        return None;
+    }
+    match &*rest.to_ascii_lowercase() {
         "" => Some(false),
         "_base64" | " base64" | "-base64" => Some(true),
         _ => None,
@@ -177,7 +181,9 @@ impl Csv {
                 return Err(input.malformed(line, what));
             }
 
-            if ["key", "value"].iter().all(|name| Column::find(&cells, name).is_ok()) {
+            let names_one =
+                |name: &&str| cells.iter().filter(|cell| is_base64_column(cell, name).is_some()).count() == 1;
+            if ["key", "value"].iter().all(names_one) {
                 if begins_file {
                     self.columns = Columns::new(input, &cells, line)?;
                     continue;

@@ -117,14 +117,16 @@ impl Input {
 
     /// Drops `count` bytes that were looked at.
     pub fn consume(&mut self, count: usize) {
-        for byte in &self.buffer[self.start..self.end][..count] {
-            match byte {
-                b'\n' if self.after_cr => {}
-                b'\n' | b'\r' => (self.line, self.column) = (self.line + 1, 1),
-                _ => self.column += 1,
-            }
-            self.after_cr = *byte == b'\r';
+        let mut bytes = &self.buffer[self.start..self.end][..count];
+        while let Some(at) = memchr::memchr2(b'\n', b'\r', bytes) {
+            let ends_crlf = at == 0 && self.after_cr && bytes[at] == b'\n';
+            self.line += u64::from(!ends_crlf);
+            self.column = 1;
+            self.after_cr = bytes[at] == b'\r';
+            bytes = &bytes[at + 1..];
         }
+        self.column += bytes.len() as u64;
+        self.after_cr &= bytes.is_empty();
         self.start += count;
     }
 

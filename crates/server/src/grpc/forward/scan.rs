@@ -16,7 +16,7 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1::{self, ScanRequest, ScanResponse};
 use understudy_database::READ_DEADLINE;
 use understudy_database::forward::{RequestKind, Target};
-use understudy_database::memory::{HeldPages, SMALL_BYTES_MAX};
+use understudy_database::memory::{HeldPages, MemoryReservation, SMALL_BYTES_MAX};
 use understudy_front::call::Call;
 use understudy_types::limits::KEY_BYTES_MAX;
 
@@ -42,14 +42,17 @@ pub async fn routed(service: &DataService, call: Call, scan: ScanRequest) -> Res
     let service = service.clone();
     let reservation = call.reservation.clone();
     let later = stream::try_unfold(rest, move |rest| next_part(service.clone(), call.clone(), Arc::clone(&held), rest));
-    // Only the first page of a scan may be empty. The next page waits for the memory of the last, so that goes with it.
-    let later = later.try_flatten().try_filter(move |page| {
+    Ok(Box::pin(first.chain(without_empty_pages(Box::pin(later.try_flatten()), reservation))))
+}
+
+/// Only the first page of a scan may be empty. The next page waits for the memory of the last, so that goes with it.
+fn without_empty_pages(pages: Pages, reservation: MemoryReservation) -> Pages {
+    Box::pin(pages.try_filter(move |page| {
         if page.entries.is_empty() {
             drop(reservation.take());
         }
         std::future::ready(!page.entries.is_empty())
-    });
-    Ok(Box::pin(first.chain(later)))
+    }))
 }
 
 async fn next_part(
@@ -160,6 +163,20 @@ mod tests {
         assert_eq!(rest(&limited, &["b", "c"]), Some(("c\0".into(), "z".into(), 1)));
         assert_eq!(rest(&reverse, &["c", "b"]), Some(("a".into(), "b".into(), 0)));
         assert_eq!([rest(&scan, &[]), rest(&limited, &["b", "c", "d"]), rest(&reverse, &["a"])], [None, None, None]);
+    }
+
+    /// This happens when the node becomes the primary during the scan, and begins the rest in a run of deleted keys.
+    #[tokio::test]
+    async fn an_empty_page_does_not_hold_up_the_next_one() {
+        let pool = understudy_database::memory::AnswerPool::new(1 << 20);
+        let reservation = MemoryReservation::new(pool.account(None, None), None).for_pages();
+        let held = HeldPages::default();
+        assert!(reservation.try_fit(1));
+        held.add(&reservation);
+
+        let mut pages = without_empty_pages(Box::pin(stream::iter([Ok(ScanResponse::default())])), reservation.clone());
+        assert!(pages.next().await.is_none());
+        assert!(futures::FutureExt::now_or_never(held.until_all_are_sent()).is_some());
     }
 
     #[test]

@@ -44,6 +44,10 @@ impl Style {
     }
 }
 
+/// The buffers of a row begin with this much room, so that they rarely grow.
+const USUAL_ROW_BYTES_MAX: usize = 256;
+const USUAL_CELLS_MAX: usize = 4;
+
 pub struct Row {
     /// The first line of the row.
     pub line: u64,
@@ -92,7 +96,7 @@ impl Rows {
             let text = input.utf8(text, line)?;
             self.reader.get_mut().extend(text.as_bytes());
             self.reader.get_mut().push_back(b'\n');
-            let mut cells = StringRecord::new();
+            let mut cells = StringRecord::with_capacity(text.len() + 1, USUAL_CELLS_MAX);
             self.reader.read_record(&mut cells).map_err(|error| input.malformed(line, error.to_string()))?;
             if style.is_psql() || cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
                 return Ok(Some(Row { line, cells, begins_file }));
@@ -104,7 +108,7 @@ impl Rows {
     /// Reads a row up to its line end, without the spaces that belong to no cell.
     fn row_text(&self, input: &mut Input, line: u64) -> Result<Vec<u8>, LoadError> {
         let Dialect { separator, is_padded, style } = self.dialect;
-        let mut text = Vec::new();
+        let mut text = Vec::with_capacity(USUAL_ROW_BYTES_MAX);
         if style == Style::PsqlText {
             input.take_until(is_line_end, &mut text, line)?;
             return Ok(text);
