@@ -6,7 +6,8 @@ groups:
         # A standby of an archive never accepts writes. The other lines: no node of a cluster answers, or there are no targets.
         expr: >-
           max by (cluster) (understudy_writable unless on (cluster, instance) understudy_recovery_failing) == 0
-          or (max by (cluster) (up{job="understudy"}) unless on (cluster) understudy_writable)
+          or (max by (cluster) (up{job="understudy"} unless on (cluster, instance) understudy_recovery_failing)
+            unless on (cluster) (understudy_writable unless on (cluster, instance) understudy_recovery_failing))
           or (absent(understudy_writable) and on (cluster) absent(up{job="understudy"}))
         for: 30s
         labels: {severity: page}

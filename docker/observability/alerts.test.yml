@@ -12,6 +12,9 @@ tests:
       - {series: 'understudy_member_state{cluster="fine", instance="g", member="b", state="unreachable"}', values: 0x40}
 
       - {series: 'up{job="understudy", cluster="gone", instance="x"}', values: 0x40}
+      - {series: 'up{job="understudy", cluster="gone", instance="y"}', values: 1x40}
+      - {series: 'understudy_writable{cluster="gone", instance="y"}', values: 0x40}
+      - {series: 'understudy_recovery_failing{cluster="gone", instance="y"}', values: 0x40}
 
       - {series: 'up{job="understudy", cluster="follower", instance="w"}', values: 1x40}
       - {series: 'understudy_writable{cluster="follower", instance="w"}', values: 0x40}

@@ -3,16 +3,18 @@
 import pytest
 
 from understudy import Range, errors, prefix
-from understudy._contention import JITTER_MAX, PAUSE_MAX, Contention
+from understudy._contention import JITTER_MIN, PAUSE_MAX, Contention
 
 
 def test_the_oldest_loser_pauses_least():
     contention = Contention()
     tickets = [contention.join() for _ in range(64)]
-    assert contention.pause(tickets[0], 0.01) <= JITTER_MAX < contention.pause(tickets[1], 0.01)
-    assert contention.pause(tickets[-1], 0.01) <= PAUSE_MAX + JITTER_MAX
+    assert contention.pause(tickets[0], 0.01) <= JITTER_MIN < contention.pause(tickets[1], 0.01)
+    assert contention.pause(tickets[-1], 0.01) <= PAUSE_MAX + JITTER_MIN
     contention.leave(tickets[0])
-    assert contention.pause(tickets[1], 0.01) <= JITTER_MAX
+    assert contention.pause(tickets[1], 0.01) <= JITTER_MIN
+    # It now loses against other clients.
+    assert 0.01 < max(contention.pause(tickets[1], 0.01) for _ in range(100)) < PAUSE_MAX
 
 
 def test_increments_and_deleted_ranges_cause_no_conflict(db):

@@ -314,7 +314,7 @@ fn obstacle(view: &NodeView, confirmed_here: bool) -> Option<(&'static str, Stri
 pub fn recent_elections(cluster: &ClusterState) -> usize {
     const RECENT_MS: u64 = 600_000;
     let is_planned = |reason: &str| {
-        reason.starts_with("switchover") || reason.ends_with("by an operator") || reason.ends_with("is being stopped")
+        reason.starts_with("switchover") || reason.contains("by an operator") || reason.ends_with("is being stopped")
     };
     let now_ms = unix_ms();
     let recent = cluster.history.iter().skip(1).filter(|entry| now_ms.abs_diff(entry.time_ms) < RECENT_MS);

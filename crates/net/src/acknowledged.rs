@@ -17,6 +17,9 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// One may only be early, as after a sudden rise of the round trip.
 const UNANSWERED_MIN: u8 = 2;
+/// The kernel's own limit comes this much later, and also ends what a process has left behind. Pings end a connection that pauses for
+/// so long earlier. It is set only while data is on its way, because it would also delay the end of an idle connection.
+const KERNEL_GRACE: Duration = Duration::from_secs(9);
 /// Between two checks while data is on its way.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -53,6 +56,7 @@ impl AcknowledgedStream {
                 check.as_mut().reset(Instant::now() + CHECK_INTERVAL);
             } else {
                 self.check = None;
+                SockRef::from(&self.stream).set_tcp_user_timeout(None).ok();
             }
         }
         Poll::Pending
@@ -60,7 +64,10 @@ impl AcknowledgedStream {
 
     fn after_write(&mut self, context: &mut Context<'_>, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if self.check.is_none() || written.is_pending() {
-            self.check.get_or_insert_with(|| Box::pin(sleep(self.limit)));
+            self.check.get_or_insert_with(|| {
+                SockRef::from(&self.stream).set_tcp_user_timeout(Some(self.limit + KERNEL_GRACE)).ok();
+                Box::pin(sleep(self.limit))
+            });
             if let Poll::Ready(error) = self.poll_lost(context) {
                 return Poll::Ready(Err(error));
             }

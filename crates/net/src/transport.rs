@@ -27,9 +27,6 @@ const ACCEPTED_PROBE_INTERVAL: Duration = Duration::from_secs(15);
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
-#[cfg(target_os = "linux")]
-const KERNEL_GRACE: Duration = Duration::from_secs(9);
-
 /// A connection that transfers bytes in both directions.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
@@ -96,8 +93,6 @@ fn unanswered_probes_max(unacknowledged_max: Duration) -> u32 {
 #[cfg(target_os = "linux")]
 fn monitored(stream: TcpStream, unacknowledged_max: Option<Duration>) -> io::Result<Box<dyn ByteStream>> {
     SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
-    // The kernel's own limit also ends what a process has left behind. Pings end a connection that pauses for so long earlier.
-    SockRef::from(&stream).set_tcp_user_timeout(unacknowledged_max.map(|limit| limit + KERNEL_GRACE))?;
     Ok(match unacknowledged_max {
         Some(limit) => Box::new(crate::acknowledged::AcknowledgedStream::new(stream, limit)),
         None => Box::new(stream),

@@ -12,8 +12,10 @@ use crate::KeyRange;
 const SPANS_MAX: usize = 4_096;
 /// What a merge leaves on each side of the GC horizon.
 const MERGED_SPANS_MAX: usize = 512;
-/// A commit with more deletions than [`MERGED_SPANS_MAX`] is merged to this many spans at once, so that it causes no merge of the others.
-const LARGE_COMMIT_SPANS_MAX: usize = 64;
+/// A few commits with more deletions would cause a merge anyway. Those of expiry, whose keys are scattered, have fewer.
+const LARGE_COMMIT_DELETIONS: usize = SPANS_MAX / 4;
+/// Such a commit is merged to this many spans at once.
+const LARGE_COMMIT_SPANS_MAX: usize = 128;
 /// Keys are truncated to this length, which keeps their order.
 const KEY_BYTES_MAX: usize = 128;
 
@@ -71,7 +73,7 @@ impl DeletionSummary {
                 Some(Span { first: key.clone(), last: key, oldest: decoded.end, newest: decoded.end })
             };
             let mut spans = Vec::from_iter(commit.ops.iter().filter_map(span_of));
-            if spans.len() > MERGED_SPANS_MAX {
+            if spans.len() > LARGE_COMMIT_DELETIONS {
                 spans = merged(spans, LARGE_COMMIT_SPANS_MAX);
             }
 

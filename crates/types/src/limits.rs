@@ -284,7 +284,7 @@ pub const LIMITS: &[Limit] = &[
         doc: "Counted until they are answered; further ones wait",
     },
     Limit {
-        what: "bytes of answers that clients have not taken yet, on a node",
+        what: "bytes of untaken answers of one class, on a node",
         most: Bound::Bytes(ANSWER_BYTES_MAX as u64),
         doc: "Reads, scans and watches; one connection gets at most half; further reads wait, and streams are slowed",
     },

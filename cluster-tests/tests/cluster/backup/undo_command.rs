@@ -21,7 +21,7 @@ use crate::backup::recovery::understudy;
 use crate::replication::seeding::segments;
 
 /// More than one commit of a deletion takes.
-const KEYS: u64 = 3_000;
+const KEYS: u64 = 6_000;
 const WRITERS: u64 = 2;
 
 /// The data as if no mistake had been made; `None` for a deleted key.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use tokio::time::{Instant, sleep};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1::{self, UndoOutcome};
@@ -201,8 +202,10 @@ impl Undo {
                     false => self.decide(&mut batch, checked, series, self.is_dry_run).await,
                 }
             };
-            // The next old values are read while this commit waits for the standbys.
-            let (position, following) = tokio::join!(deciding, pass.batch_if_more(log, values));
+            // The next old values are read while this commit waits for the standbys. A new pass would delay its report for long.
+            let mut idle_pass = Some(pass);
+            let reading = OptionFuture::from(idle_pass.take_if(|_| left > 0).map(|pass| pass.next_batch(log, values)));
+            let (position, read_ahead) = tokio::join!(deciding, reading);
             let position = position?;
             done += batch.key_outcomes.len() as u64;
             log.report(phase, done, done + left);
@@ -213,7 +216,10 @@ impl Undo {
             } else {
                 reporter.send(&self.outbox, batch.key_outcomes, position).await?;
             }
-            next = following?;
+            next = match idle_pass {
+                Some(pass) => pass.batch_if_more(log, values).await?,
+                None => read_ahead.transpose()?,
+            };
         }
 
         unsorted.sort_by(|one, other| one.key.cmp(&other.key));

@@ -10,8 +10,9 @@ use parking_lot::Mutex;
 
 use crate::transport::call::random_bytes;
 
-/// For the first in line, which may compete with the first of another client.
-const JITTER_MAX: Duration = Duration::from_millis(2);
+/// The first in line competes with those of other clients. Each conflict that it loses adds a run to its pause, up to this many.
+const LOSSES_MAX: u32 = 16;
+const JITTER_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The tickets of the transactions that have met a conflict.
@@ -22,6 +23,7 @@ pub(crate) struct Contention(Mutex<BTreeSet<u64>>);
 pub(crate) struct Place<'a> {
     line: &'a Contention,
     ticket: u64,
+    losses_as_first: u32,
 }
 
 impl Contention {
@@ -29,15 +31,17 @@ impl Contention {
         let mut tickets = self.0.lock();
         let ticket = tickets.last().map_or(0, |last| last + 1);
         tickets.insert(ticket);
-        Place { line: self, ticket }
+        Place { line: self, ticket, losses_as_first: 0 }
     }
 }
 
 impl Place<'_> {
-    pub(crate) fn pause(&self, run_time: Duration) -> Duration {
+    pub(crate) fn pause(&mut self, run_time: Duration) -> Duration {
         let ahead = u32::try_from(self.line.0.lock().range(..self.ticket).count()).unwrap_or(u32::MAX);
         let half = run_time.saturating_mul(ahead).min(PAUSE_MAX) / 2;
-        half + (half + JITTER_MAX) * u32::from(u16::from_le_bytes(random_bytes())) / u32::from(u16::MAX)
+        let jitter = run_time.saturating_mul(self.losses_as_first).clamp(JITTER_MIN, PAUSE_MAX);
+        self.losses_as_first = (self.losses_as_first + u32::from(ahead == 0)).min(LOSSES_MAX);
+        half + (half + jitter) * u32::from(u16::from_le_bytes(random_bytes())) / u32::from(u16::MAX)
     }
 }
 
@@ -56,10 +60,19 @@ mod tests {
         let run_time = Duration::from_millis(10);
         let contention = Contention::default();
         let mut places = Vec::from_iter((0..64).map(|_| contention.join()));
-        assert!(places[0].pause(run_time) <= JITTER_MAX);
-        assert!(places[1].pause(run_time) > JITTER_MAX);
-        assert!(places[63].pause(run_time) <= PAUSE_MAX + JITTER_MAX);
+        assert!(places[0].pause(run_time) <= JITTER_MIN);
+        assert!(places[1].pause(run_time) > JITTER_MIN);
+        assert!(places[63].pause(run_time) <= PAUSE_MAX + JITTER_MIN);
         places.remove(0);
-        assert!(places[0].pause(run_time) <= JITTER_MAX);
+        assert!(places[0].pause(run_time) <= JITTER_MIN);
+    }
+
+    #[test]
+    fn a_loser_against_other_clients_backs_off_within_a_limit() {
+        let run_time = Duration::from_millis(10);
+        let contention = Contention::default();
+        let mut place = contention.join();
+        let longest = (0..100).map(|_| place.pause(run_time)).max().unwrap();
+        assert!(longest > run_time && longest <= run_time * LOSSES_MAX);
     }
 }

@@ -20,7 +20,7 @@ pub fn default_memory(machine_bytes: u64, cgroup_bytes: Option<u64>) -> u64 {
 
 /// The limits of small answers, large answers, the pages of scans, and pages with one large value.
 pub fn answer_classes(answer_bytes: usize) -> [usize; 4] {
-    [answer_bytes / 2, answer_bytes, answer_bytes, answer_bytes / 2]
+    [answer_bytes / 2, answer_bytes, answer_bytes, answer_bytes]
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl MemoryPlan {
             small_commit_bytes: share(64, 0, limits::SMALL_COMMIT_REQUESTS_BYTES_MAX),
             small_other_bytes: share(128, 0, limits::SMALL_OTHER_REQUESTS_BYTES_MAX),
             large_request_bytes: share(16, 32 * MIB, limits::LARGE_REQUESTS_BYTES_MAX),
-            answer_bytes: share(36, 20 * MIB, limits::ANSWER_BYTES_MAX),
+            answer_bytes: share(42, 18 * MIB, limits::ANSWER_BYTES_MAX),
             range_bytes: share(32, 0, 256 * MIB),
             upload_bytes: share(16, 48 * MIB, 256 * MIB),
             store_reads: share(64 * MIB, 8, 64),
