@@ -21,6 +21,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use smallvec::SmallVec;
 use understudy_types::{NodeId, TimelineId};
 
 use crate::state::majority;
@@ -129,9 +130,7 @@ impl Confirmation {
     /// voter the lease never ends.
     pub fn leased_until_ms(&self) -> Option<u64> {
         let own = (self.voters.contains(&self.me) && !self.sealed).then_some(u64::MAX);
-        let mut until: Vec<u64> = self.granted_until_ms.values().copied().chain(own).collect();
-        until.sort_unstable_by(|a, b| b.cmp(a));
-        until.get(majority(self.voters.len()) - 1).copied()
+        self.reached_by_majority(self.granted_until_ms.values().copied().chain(own))
     }
 
     /// Replaces the voters. Confirmations of nodes that stay voters remain valid, because majorities of two successive
@@ -151,9 +150,7 @@ impl Confirmation {
     /// The newest round that a majority of voters has confirmed. Each of them had not sealed a newer timeline at some
     /// moment after the round was sent, so reads that arrived before the round was started may be answered.
     pub fn confirmed_round(&self) -> Option<u64> {
-        let mut rounds: Vec<u64> = self.confirmed.values().copied().collect();
-        rounds.sort_unstable_by(|a, b| b.cmp(a));
-        rounds.get(majority(self.voters.len()) - 1).copied()
+        self.reached_by_majority(self.confirmed.values().copied())
     }
 
     /// When the newest confirmed round was sent, or a slightly earlier time.
@@ -174,6 +171,14 @@ impl Confirmation {
     pub fn is_confirmed(&self, now_ms: u64, primary_timeout_ms: u64) -> bool {
         let since_ms = self.confirmed_at_ms().or(self.first_at_ms);
         since_ms.is_none_or(|since_ms| now_ms < since_ms.saturating_add(primary_timeout_ms))
+    }
+
+    /// The highest value that a majority has reached, given at most one value for each voter.
+    fn reached_by_majority(&self, values: impl Iterator<Item = u64>) -> Option<u64> {
+        // Each round asks this several times, so a cluster of a usual size does not allocate.
+        let mut values: SmallVec<[u64; 7]> = values.collect();
+        values.sort_unstable_by(|a, b| b.cmp(a));
+        values.get(majority(self.voters.len()) - 1).copied()
     }
 
     /// Drops the send times that are older than the newest confirmed round.

@@ -88,9 +88,9 @@ async fn frequent_calls_allocate_little() {
     stop.cancel();
     understudy_types::run_blocking(|| server.join().unwrap()).await;
 
-    // Each bound leaves a margin of about a sixth.
+    // Each bound leaves a margin of about a tenth.
     println!("allocations: get={gets} put={puts} scan={scans}");
-    assert!((1..=58).contains(&gets), "a get allocates {gets} times");
+    assert!((1..=49).contains(&gets), "a get allocates {gets} times");
     assert!((1..=78).contains(&puts), "a put allocates {puts} times");
-    assert!((1..=79).contains(&scans), "a scan allocates {scans} times");
+    assert!((1..=58).contains(&scans), "a scan allocates {scans} times");
 }

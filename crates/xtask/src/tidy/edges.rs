@@ -138,7 +138,8 @@ const FENCED: [(&str, &[&str]); 6] = [
 const CONNECTIONS: [&str; 4] = ["TcpListener", "TcpStream", "UdpSocket", "transport::Endpoint"];
 
 /// The external libraries that `rules` may use. None of them reads a clock, generates random numbers or does IO.
-const RULES_LIBRARIES: [&str; 7] = ["base64", "ipnet", "serde", "strsim", "thiserror", "proptest", "serde_json"];
+const RULES_LIBRARIES: [&str; 8] =
+    ["base64", "ipnet", "serde", "smallvec", "strsim", "thiserror", "proptest", "serde_json"];
 
 #[derive(Deserialize)]
 struct Metadata {
