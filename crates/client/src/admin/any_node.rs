@@ -11,7 +11,7 @@ use understudy_api::v1;
 use understudy_api::v1::members_client::MembersClient;
 
 use super::plan::Plan;
-use super::preferred::{best_informed, ranked};
+use super::preferred::{best_informed, ranked, reason_of_each};
 use crate::client::{Client, NodeAnswer};
 use crate::error::ClientError;
 use crate::transport::nodes::cluster;
@@ -260,9 +260,8 @@ fn address_of(answers: &[NodeAnswer<v1::StatusResponse>], name: &str) -> Result<
     let id_of = |status: &v1::StatusResponse, name: &str| {
         Some(status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name))?.node_id.clone())
     };
-    let silent = answers.iter().filter(|node| node.answer.is_err()).map(|node| node.address.as_str());
-    let silent = Vec::from_iter(silent).join(", ");
-    let tried = if silent.is_empty() { String::new() } else { format!("; nothing answers at {silent}") };
+    let reasons = reason_of_each(answers);
+    let tried = if reasons.is_empty() { String::new() } else { format!("; no status came from {reasons}") };
     let newest =
         best_informed(answers).ok_or_else(|| format!("no server named {name} answers; no other does either{tried}"))?;
 

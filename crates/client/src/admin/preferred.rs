@@ -46,7 +46,7 @@ pub(super) fn why_silent(answers: &[NodeAnswer<v1::StatusResponse>]) -> String {
     no_answer_text(&reason_of_each(answers), "")
 }
 
-fn reason_of_each<T>(answers: &[NodeAnswer<T>]) -> String {
+pub(super) fn reason_of_each<T>(answers: &[NodeAnswer<T>]) -> String {
     let each = answers.iter().filter_map(|node| Some(format!("{}: {}", node.address, node.answer.as_ref().err()?)));
     each.collect::<Vec<_>>().join("; ")
 }
