@@ -10,6 +10,7 @@ use crate::data::prepared::PreparedCommand;
 use crate::output::Purpose;
 use crate::replication::slot::SlotCommand;
 use crate::replication::subscription::args::SubscriptionCommand;
+use crate::replication::sync::{SyncArgs, SyncCommand};
 use crate::security::access::args::{AccessCommand, RoleCommand, UserCommand};
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "a new command is safe as a change")]
@@ -25,7 +26,7 @@ pub(super) fn of(command: &Command) -> Purpose {
 
         Command::Activity(args) if args.only_reads() => Purpose::Answer,
         Command::Delete(args) if args.dry_run => Purpose::Answer,
-        Command::Sync(args) if args.command.is_none() => Purpose::Answer,
+        Command::Restore(args) if args.dry_run => Purpose::Answer,
         Command::Undo(args) if !args.apply => Purpose::Answer,
         Command::Access(AccessCommand::Show)
         | Command::Backup(BackupCommand::List { .. } | BackupCommand::Verify { .. })
@@ -47,6 +48,7 @@ pub(super) fn of(command: &Command) -> Purpose {
         | Command::Slot(SlotCommand::List)
         | Command::Status(_)
         | Command::Subscription(SubscriptionCommand::List | SubscriptionCommand::Conflicts { .. })
+        | Command::Sync(SyncArgs { command: None | Some(SyncCommand::Waiting { .. }) })
         | Command::Usage(_)
         | Command::User(UserCommand::List)
         | Command::Verify(_)

@@ -246,6 +246,7 @@ pub async fn scan(client: &Client, printer: Printer, has_timeout: bool, mut args
     let is_hex = args.range.keys.hex_key;
     let range = range_of(args.range)?.limit(args.limit).read(args.read.options());
     let range = if args.reverse { range.reverse() } else { range };
+    let bounds = hex_bounds(&range);
     let mut scan = client.scan(if args.keys_only { range.keys_only() } else { range }).await?;
     // Other programs may process the keys, so they are only truncated on a terminal.
     let key_chars_max = if is_terminal { KEY_CHARS_MAX } else { usize::MAX };
@@ -256,18 +257,24 @@ pub async fn scan(client: &Client, printer: Printer, has_timeout: bool, mut args
         let entry = scan.next().await;
         let ended = !matches!(entry, Some(Ok(_)));
         if ended || rows.len() == ROWS_MAX {
-            let mut listed = Ok(());
+            let mut unprintable = None;
             let text = || {
                 if !args.keys_only {
                     return rows_text(&rows, first, key_chars_max);
                 }
                 let mut text = String::new();
-                listed = rows.iter().try_for_each(|entry| add_key_line(&mut text, &entry.key, is_hex, is_terminal));
+                unprintable = rows.iter().find(|entry| !add_key_line(&mut text, &entry.key, is_hex, is_terminal));
                 text
             };
             batch.add_all(text, rows.iter().map(|entry| entry_json(entry, !args.keys_only)));
             batch.print()?;
-            listed?;
+            if let Some(entry) = unprintable {
+                anyhow::bail!(
+                    "the key \"{}\" is not printable, so the list ends before it; choose the keys with --hex-key{bounds}, \
+                     and give --hex-key to the command that gets them",
+                    escape(&entry.key, KEY_CHARS_MAX)
+                );
+            }
             first = false;
             rows.clear();
         }
@@ -293,21 +300,24 @@ async fn count(client: &Client, has_timeout: bool, args: ScanArgs) -> anyhow::Re
     Ok(Report::new(format!("{}\n", counted.count), json))
 }
 
-/// Another command can take a line from a pipe as it is, or the listing fails.
-fn add_key_line(text: &mut String, key: &[u8], is_hex: bool, is_terminal: bool) -> anyhow::Result<()> {
+/// The flags that choose `range` together with `--hex-key`, each after a space.
+fn hex_bounds(range: &Scan) -> String {
+    let bounds = [("start", range.start()), ("end", range.end())];
+    let given = bounds.iter().filter(|(_, key)| !key.is_empty());
+    given.map(|(flag, key)| format!(" --{flag} {}", hex::encode(key))).collect()
+}
+
+/// Returns false, and adds nothing, if another command could not take the line from a pipe as it is.
+fn add_key_line(text: &mut String, key: &[u8], is_hex: bool, is_terminal: bool) -> bool {
     let printable = std::str::from_utf8(key).ok().filter(|text| is_plain_ascii(key) || one_line(text) == *text);
     match printable {
         _ if is_hex => *text += &hex::encode(key),
         _ if is_terminal => *text += &escape(key, usize::MAX),
         Some(key) => *text += key,
-        None => anyhow::bail!(
-            "the key \"{}\" is not printable, so the list ends before it; give --hex-key to scan, and to the command \
-             that gets its keys",
-            escape(key, KEY_CHARS_MAX)
-        ),
+        None => return false,
     }
     text.push('\n');
-    Ok(())
+    true
 }
 
 fn rows_text(rows: &[Entry], has_header: bool, key_chars_max: usize) -> String {

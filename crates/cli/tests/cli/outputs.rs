@@ -14,6 +14,9 @@
 //!
 //! `|` marks standard output and `!` standard error, in the order of their writes. Replace what differs between runs by `[..]`;
 //! an update keeps such a line while it matches. [`script`] lists the directives.
+//!
+//! Each command also runs with output that is lost. If that changes its exit code, the recording has a line such as
+//! `= full disk: exit 1`. A command that changes something must not have such a line.
 
 mod nodes;
 mod process;
@@ -21,17 +24,22 @@ mod script;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use tempfile::TempDir;
 
 use self::nodes::{Answers, Nodes};
 use self::script::{Directive, Entry};
+use crate::scripts::{closed_pipe, full_disk};
 
 const FORMATS: [&str; 2] = ["table", "json"];
+const LOST_OUTPUTS: [(&str, OpenOutput); 2] = [("closed pipe", closed_pipe), ("full disk", full_disk)];
 /// Has the answers with which every script begins.
 const COMMON: &str = "common";
 /// These commands need real servers, or print the same in both formats.
 const NOT_RECORDED: [&str; 6] = ["lock", "server", "demo", "import", "completion", "man"];
+
+type OpenOutput = fn() -> Stdio;
 
 macro_rules! scripts {
     ($($name:ident),* $(,)?) => {
@@ -142,13 +150,13 @@ struct Stage {
     nodes: Nodes,
     answers: Answers,
     interrupts: bool,
-    /// A working directory for each format, because a command may change its files.
-    dirs: [TempDir; 2],
+    /// A working directory for each format and then for each lost output, because a command may change its files.
+    dirs: [TempDir; FORMATS.len() + LOST_OUTPUTS.len()],
 }
 
 impl Stage {
     fn new() -> Self {
-        let dirs = FORMATS.map(|_| tempfile::tempdir().expect("a directory"));
+        let dirs = std::array::from_fn(|_| tempfile::tempdir().expect("a directory"));
         let mut stage = Self { nodes: Nodes::start(), answers: Answers::default(), interrupts: false, dirs };
         stage.reset();
         stage
@@ -182,11 +190,11 @@ impl Stage {
     }
 
     fn record(&self, words: &str) -> Vec<String> {
+        let endpoint = self.nodes.with_ports("127.0.0.1:PORT1");
         let mut lines = Vec::new();
         for (format, dir) in FORMATS.into_iter().zip(&self.dirs) {
             let dir = dir.path().canonicalize().expect("a directory");
             let words = self.nodes.with_ports(&format!("-o {format} {words}"));
-            let endpoint = self.nodes.with_ports("127.0.0.1:PORT1");
 
             self.nodes.begin(self.answers.clone());
             let ran = process::run(&words, &endpoint, &dir, self.interrupts);
@@ -194,6 +202,17 @@ impl Stage {
             lines.push(format!("= {format}: {}\n", ran.end));
             for line in ran.lines {
                 lines.push(self.nodes.without_ports(&line).replace(dir.to_str().expect("text"), "/DIR"));
+            }
+        }
+        if self.interrupts {
+            return lines;
+        }
+
+        for ((name, open), dir) in LOST_OUTPUTS.into_iter().zip(&self.dirs[FORMATS.len()..]) {
+            self.nodes.begin(self.answers.clone());
+            let end = process::run_into(open(), &self.nodes.with_ports(words), &endpoint, dir.path());
+            if lines[0] != format!("= table: {end}\n") {
+                lines.push(format!("= {name}: {end}\n"));
             }
         }
         lines

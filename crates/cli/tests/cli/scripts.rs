@@ -6,11 +6,11 @@ use std::process::Stdio;
 use crate::commands::command;
 use crate::fake::Cluster;
 
-fn closed_pipe() -> Stdio {
+pub fn closed_pipe() -> Stdio {
     std::io::pipe().expect("a pipe").1.into()
 }
 
-fn full_disk() -> Stdio {
+pub fn full_disk() -> Stdio {
     File::options().write(true).open("/dev/full").expect("the device").into()
 }
 
@@ -53,6 +53,11 @@ fn a_listed_key_can_be_given_to_another_command() {
     let (code, listed, error) = run(&["scan", "--keys-only"]);
     assert_eq!((code, listed.as_str()), (1, "-5\na\"b\n"));
     assert!(error.contains("b\\nb") && error.contains("--hex-key"), "{error}");
+
+    let error = run(&["scan", "b", "--keys-only"]).2;
+    let (_, advice) = error.split_once("choose the keys with ").expect("advice");
+    let flags = advice.split(',').next().expect("flags").split(' ');
+    assert_eq!(run(&Vec::from_iter(["scan", "--keys-only"].into_iter().chain(flags))).1, "620a62\n");
 
     for key in run(&["scan", "--keys-only", "--hex-key"]).1.lines() {
         assert_eq!(run(&["delete", "--hex-key", key]).0, 0);

@@ -5,7 +5,7 @@
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -50,11 +50,19 @@ pub fn run(words: &str, endpoint: &str, dir: &Path, interrupts: bool) -> Ran {
         }
     }
 
-    let code = waiter.join().expect("no panic").code();
     Ran {
-        end: code.map_or_else(|| "interrupted".to_owned(), |code| format!("exit {code}")),
+        end: end_text(waiter.join().expect("no panic")),
         lines: writes.iter().flat_map(|(mark, bytes)| marked_lines(mark, bytes)).collect(),
     }
+}
+
+/// Returns how the command has ended, like [`Ran::end`].
+pub fn run_into(stdout: Stdio, words: &str, endpoint: &str, dir: &Path) -> String {
+    end_text(command(words, endpoint, dir).stdout(stdout).stderr(Stdio::null()).status().expect("the binary runs"))
+}
+
+fn end_text(status: ExitStatus) -> String {
+    status.code().map_or_else(|| "interrupted".to_owned(), |code| format!("exit {code}"))
 }
 
 fn command(words: &str, endpoint: &str, dir: &Path) -> Command {
