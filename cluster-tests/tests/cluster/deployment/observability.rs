@@ -45,8 +45,12 @@ async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()
     let panels = dashboard["panels"].as_array().context("panels")?;
     for target in panels.iter().flat_map(|panel| panel["targets"].as_array().into_iter().flatten()) {
         let expression = target["expr"].as_str().context("an expression")?;
-        ensure!(expression.contains(r#"cluster="$cluster""#), "{expression} mixes clusters");
-        wait_for(&url, &expression.replace("$cluster", "main")).await?;
+        // The chart sets no label `cluster`, because many sites name their Kubernetes with it.
+        let one_cluster = r#"{cluster="$cluster", namespace="$namespace", service="$service""#;
+        let metrics = expression.matches("understudy_").count();
+        ensure!(expression.matches(one_cluster).count() >= metrics.max(1), "{expression} mixes clusters");
+        let expression = expression.replace("$cluster", "main").replace("$namespace", "").replace("$service", "");
+        wait_for(&url, &expression).await?;
     }
     let alerts = query(&url, "ALERTS")?;
     ensure!(alerts.trim().is_empty(), "a healthy cluster has alerts: {alerts}");
