@@ -127,3 +127,28 @@ impl Listener for TcpListener {
         self.local_addr()
     }
 }
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+    use tokio::task::unconstrained;
+
+    use super::*;
+
+    /// A writer that waits behind megabytes would see no progress of a slow reader for a long time.
+    #[tokio::test]
+    async fn the_kernel_takes_little_more_than_the_peer_has_room_for() {
+        let listener = Tcp.bind(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let peer = tokio::net::TcpSocket::new_v4().unwrap();
+        peer.set_recv_buffer_size(32 << 10).unwrap();
+        let _peer = peer.connect(listener.local_address().unwrap()).await.unwrap();
+        let (mut stream, _) = listener.accept().await.unwrap();
+
+        let bytes = [0; 16 << 10];
+        let mut taken = stream.write(&bytes).await.unwrap();
+        while let Some(written) = unconstrained(stream.write(&bytes)).now_or_never() {
+            taken += written.unwrap();
+        }
+        assert!(taken < 512 << 10, "the kernel has taken {taken} bytes");
+    }
+}

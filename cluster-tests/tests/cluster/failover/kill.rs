@@ -1,7 +1,7 @@
 //! Kills one node or all nodes with SIGKILL.
 
 use anyhow::{Result, ensure};
-use cluster_tests::cluster::WAIT_MAX;
+use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
 use cluster_tests::scenario::{SOME, Scenario};
 use cluster_tests::view::View;
 
@@ -92,4 +92,28 @@ async fn all_nodes_are_killed_at_once_and_restarted() -> Result<()> {
     }
     scenario.verdict().await?;
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_kill_counts_as_a_recent_election() -> Result<()> {
+    // A slow machine must cause no election.
+    let arguments = ["--primary-timeout", "10s"].map(str::to_owned).to_vec();
+    let mut cluster = Cluster::start(&Options { arguments, ..Options::default() }).await?;
+    let first = cluster.wait_settled().await?;
+    let second = if first == "n1" { "n2" } else { "n1" };
+    cluster.client(&first, WAIT_MAX).switchover(second).await?;
+
+    let stopped = cluster.wait_settled().await?;
+    cluster.stop_node(&stopped).await?;
+    cluster.start_node(&stopped)?;
+
+    let killed = cluster.wait_settled().await?;
+    cluster.kill9(&killed)?;
+    cluster.start_node(&killed)?;
+
+    let client = cluster.client(&cluster.wait_settled().await?, WAIT_MAX);
+    let entries = client.history().await?.entries;
+    ensure!(entries.len() == 4, "{entries:?}");
+    ensure!(client.status().await?.recent_elections == 1, "{entries:?}");
+    cluster.finish().await
 }
