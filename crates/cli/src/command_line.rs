@@ -8,6 +8,7 @@ mod purpose;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use understudy_types::{RestorePointName, SystemId};
@@ -66,7 +67,16 @@ impl Cli {
     /// Parses a command line. The error for a command or flag of another system points to ours.
     pub fn from_words(words: Vec<OsString>) -> Result<Self, clap::Error> {
         let mut command = groups::with_grouped_help(with_negative_numbers(Self::command()));
-        let matches = command.try_get_matches_from_mut(&words).map_err(|error| foreign::with_pointer(error, &words))?;
+        let matches = command.try_get_matches_from_mut(&words).map_err(|error| match mistaken_for_help(&words) {
+            Some(word) if error.exit_code() == 0 => {
+                let word = word.display().to_string().escape_debug().to_string();
+                let why = format!(
+                    "unexpected argument '{word}' found; write -- before a key or a value that begins with -\n"
+                );
+                clap::Error::raw(ErrorKind::UnknownArgument, why)
+            }
+            Some(_) | None => foreign::with_pointer(error, &words),
+        })?;
         Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
     }
 
@@ -75,6 +85,13 @@ impl Cli {
         let printer = if is_demo_in_json { Printer::JSON } else { self.global.output };
         printer.with_purpose(purpose::of(&self.command))
     }
+}
+
+/// `clap` reads a word such as `-hot` as a group of flags, prints the help, and exits with success. A script would believe that
+/// its key or value was written.
+fn mistaken_for_help(words: &[OsString]) -> Option<&OsString> {
+    let mut flags = words.iter().take_while(|word| *word != "--");
+    flags.find(|word| matches!(word.as_encoded_bytes(), [b'-', b'h' | b'V', _, ..]))
 }
 
 /// A word such as `-5` is a key or a value in every command, and never a flag.

@@ -2,7 +2,6 @@
 //! of a repository, so that everything that reads repositories can read them.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -113,7 +112,7 @@ pub async fn receive_backup(
     spool: &Path,
     stores_max: usize,
     mut pieces: impl Stream<Item = Result<Piece, BackupError>> + Unpin,
-    mut stored: impl FnMut() -> io::Result<()>,
+    mut stored: impl FnMut() -> Result<(), FileError>,
 ) -> Result<BackupManifest, BackupError> {
     let failed = |source| FileError::of("write", spool)(source);
     let mut stores: JoinSet<Result<(), RepositoryError>> = JoinSet::new();
@@ -124,13 +123,13 @@ pub async fn receive_backup(
         let Some(digest) = digest else {
             while let Some(done) = stores.join_next().await {
                 done.expect("storing does not panic")?;
-                stored().map_err(failed)?;
+                stored()?;
             }
             let (manifest, access) = receive_manifest(size, &mut pieces).await?;
             admit(repository, &manifest).await?;
             repository.put_access(&access).await?;
             repository.put_manifest(&manifest).await?;
-            stored().map_err(failed)?;
+            stored()?;
             return Ok(manifest);
         };
         let path = spool.join(digest.to_string());
@@ -151,7 +150,7 @@ pub async fn receive_backup(
             && let Some(done) = stores.join_next().await
         {
             done.expect("storing does not panic")?;
-            stored().map_err(failed)?;
+            stored()?;
         }
     }
     Err(BackupError::Malformed { expected: "the manifest", found: "the end of the stream".to_owned() })

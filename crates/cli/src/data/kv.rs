@@ -270,7 +270,7 @@ pub async fn scan(client: &Client, printer: Printer, has_timeout: bool, mut args
             batch.print()?;
             if let Some(entry) = unprintable {
                 anyhow::bail!(
-                    "the key \"{}\" is not printable, so the list ends before it; choose the keys with --hex-key{bounds}, \
+                    "the key \"{}\" is not printable, so the list ends before it; choose the keys only with --hex-key{bounds}, \
                      and give --hex-key to the command that gets them",
                     escape(&entry.key, KEY_CHARS_MAX)
                 );

@@ -61,7 +61,9 @@ impl Printer {
             (Purpose::Receipt, false) => WARNING.call_once(|| {
                 print_note(format!("warning: cannot write to standard output: {error}; the work is not affected"));
             }),
-            (Purpose::Answer | Purpose::Listing, false) => return Err(error),
+            (Purpose::Answer | Purpose::Listing, false) => {
+                return Err(io::Error::new(error.kind(), format!("cannot write to standard output: {error}")));
+            }
         }
         Ok(())
     }

@@ -35,6 +35,7 @@ fn the_exit_code_tells_of_the_work_whatever_happens_to_the_output() {
         assert_eq!(codes, [if_closed, if_full], "{args:?}");
     }
     assert!(run(&cluster, &["put", "k", "v"], full_disk()).2.starts_with("warning: cannot write to standard output"));
+    assert!(run(&cluster, &["get", "k"], full_disk()).2.starts_with("error: cannot write to standard output"));
 }
 
 #[test]
@@ -55,7 +56,7 @@ fn a_listed_key_can_be_given_to_another_command() {
     assert!(error.contains("b\\nb") && error.contains("--hex-key"), "{error}");
 
     let error = run(&["scan", "b", "--keys-only"]).2;
-    let (_, advice) = error.split_once("choose the keys with ").expect("advice");
+    let (_, advice) = error.split_once("choose the keys only with ").expect("advice");
     let flags = advice.split(',').next().expect("flags").split(' ');
     assert_eq!(run(&Vec::from_iter(["scan", "--keys-only"].into_iter().chain(flags))).1, "620a62\n");
 
@@ -63,6 +64,22 @@ fn a_listed_key_can_be_given_to_another_command() {
         assert_eq!(run(&["delete", "--hex-key", key]).0, 0);
     }
     assert_eq!(run(&["scan", "--keys-only"]).1, "");
+}
+
+#[test]
+fn a_word_that_begins_like_the_flag_for_help_is_never_a_silent_success() {
+    let cluster = Cluster::start(1, Some(0));
+    let run = |args: &[&str]| run(&cluster, args, Stdio::piped());
+    for args in [&["put", "k", "-hunter2"][..], &["put", "k", "-Vx"], &["delete", "-hot"], &["txn", "put", "k", "-hi"]]
+    {
+        let (code, printed, error) = run(args);
+        assert_eq!((code, printed.as_str()), (2, ""), "{args:?}");
+        assert!(error.contains("write -- before"), "{error}");
+    }
+
+    assert_eq!(run(&["put", "--", "k", "-hunter2"]).0, 0);
+    assert_eq!(run(&["get", "k"]).1, "-hunter2");
+    assert_eq!([run(&["put", "-h"]).0, run(&["put", "-V"]).0], [0, 0]);
 }
 
 #[test]

@@ -20,7 +20,7 @@ use understudy_backup::seed::manifest::Digest;
 use understudy_backup::{ownership, private};
 use understudy_client::{BackupStream, Client};
 use understudy_types::data_dir::IDENTITY;
-use understudy_types::{Lsn, SystemId};
+use understudy_types::{FileError, Lsn, SystemId};
 
 use super::CHECK_BYTES;
 use super::args::CreateBackupArgs;
@@ -128,9 +128,10 @@ async fn to_archive(
 
     let mut archive = tar::Builder::new(io::stdout());
     let events = client.fetch_backup(request(args, Vec::new()), None).await?;
-    let stored = || move_files(&staging, Path::new(""), &mut archive);
+    let failed = |source| FileError::of("write to", Path::new("standard output"))(source);
+    let stored = || move_files(&staging, Path::new(""), &mut archive).map_err(failed);
     let manifest = receive_backup(&repository, &spool, 1, pieces(events, progress), stored).await?;
-    archive.into_inner()?.flush()?;
+    archive.into_inner().and_then(|mut output| output.flush()).map_err(failed)?;
     Ok(backup_info(&manifest))
 }
 

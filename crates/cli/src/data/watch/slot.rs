@@ -143,7 +143,7 @@ impl SlotWatch {
                 Err(_) => return Ok(Some(End::Blocked)),
             },
         };
-        written?.context("cannot write to standard output")?;
+        written??;
         self.flushed = position;
         Ok(end)
     }
