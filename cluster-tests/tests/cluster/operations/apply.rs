@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
-use cluster_tests::process::server_binary;
+use cluster_tests::process::{NO_CONSENTS, server_binary};
 use cluster_tests::view::View;
 
 const UNCHANGED: &str = "no changes";
@@ -132,5 +132,46 @@ async fn neither_an_outdated_password_nor_a_closed_pipe_leaves_a_cluster_open() 
         ensure!(status.code() == Some(code), "{flags}: {status}");
     }
     expect(&cluster, &format!("{apply} --dry-run"), 0, UNCHANGED)?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_initial_admin_closes_an_open_cluster_and_replaces_its_stored_password() -> Result<()> {
+    close_after_restart_of(&["n1", "n2", "n3"]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_initial_admin_on_one_server_is_not_locked_out() -> Result<()> {
+    close_after_restart_of(&["n1"]).await
+}
+
+async fn close_after_restart_of(restarted: &[&str]) -> Result<()> {
+    const ADMIN: &str = "users.admin = { roles = ['admin'], password_file = 'password' }";
+    let (mut cluster, certificates) = Cluster::start_with_tls(&Options::default()).await?;
+    fs::copy(certificates.ca_file(), cluster.dir().join("ca"))?;
+    write(&cluster, "file", ADMIN)?;
+    write(&cluster, "password", "first")?;
+    expect(&cluster, "apply file --tls-ca ca", 0, "admin")?;
+
+    write(&cluster, "password", "second")?;
+    let password = cluster.dir().join("password").display().to_string();
+    for name in restarted {
+        cluster.kill9(name)?;
+        let launch = cluster.launch_mut(name);
+        launch.arguments.extend(NO_CONSENTS.map(str::to_owned));
+        launch.set_flag("--initial-admin", "admin");
+        launch.set_flag("--initial-admin-password-file", &password);
+        cluster.start_node(name)?;
+    }
+    cluster.wait_settled().await?;
+
+    // The job `setup` of Compose reads from this whether the cluster is open.
+    let as_admin = "--tls-ca ca --user admin --password-file password --timeout 1min";
+    expect(&cluster, &format!("whoami {as_admin}"), 0, "access control  off")?;
+
+    write(&cluster, "file", &format!("{ADMIN}\nusers.app.password_file = 'password'\naccess.enabled = true"))?;
+    expect(&cluster, &format!("apply file {as_admin}"), 0, "set the password of user admin")?;
+    expect(&cluster, &format!("apply file {as_admin}"), 0, UNCHANGED)?;
+    expect(&cluster, &format!("access show {as_admin}"), 0, "access control is on")?;
     cluster.finish().await
 }

@@ -80,7 +80,7 @@ impl Users {
     }
 
     /// Lets an admin leave a password alone that is right, because setting it would end the user's tokens.
-    /// `None` while access control is off, because anybody could then guess passwords without the delays of a login.
+    /// `None` while this node needs no user, because anybody could then guess passwords without the delays of a login.
     pub async fn has_password(
         &self,
         caller: &Caller,
@@ -88,7 +88,7 @@ impl Users {
         password: Zeroizing<String>,
     ) -> Result<Option<bool>, RpcError> {
         let access = self.show(caller)?;
-        if !access.enabled {
+        if !self.node.view.with(|view| view.access().enabled) {
             return Ok(None);
         }
 

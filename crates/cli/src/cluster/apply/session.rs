@@ -47,10 +47,11 @@ impl<'a> Session<'a> {
     }
 
     /// While access control is off, the caller's password may be one that this run has yet to set. Each call would then make a
-    /// failed login, and the server would throttle the user.
+    /// failed login, and the server would throttle the user. But a server with `initial_admin` needs the login also then.
     pub async fn choose_client(&mut self) {
         let is_open = self.connection.user.is_some()
-            && matches!(timeout(ANSWER_TIMEOUT, self.without_login.who_am_i()).await, Ok(Ok(me)) if !me.enabled);
+            && matches!(timeout(ANSWER_TIMEOUT, self.without_login.who_am_i()).await, Ok(Ok(me)) if !me.enabled)
+            && self.without_login.status_and_refusal().await.1.is_none();
         self.client = if is_open { &self.without_login } else { &self.as_user }.clone();
     }
 
@@ -102,21 +103,31 @@ impl<'a> Session<'a> {
         Ok(CurrentState {
             version: ClusterVersion::new(status.cluster_version),
             settings,
-            right_passwords: self.right_passwords(address, &access, file).await?,
+            right_passwords: self.right_passwords(address, status, &access, file).await?,
             access,
             managed: shown.managed.into_iter().collect(),
             caller: self.caller().await?,
         })
     }
 
-    async fn right_passwords(&self, address: &str, access: &Access, file: &File) -> anyhow::Result<BTreeSet<Name>> {
+    async fn right_passwords(
+        &self,
+        address: &str,
+        status: &v1::StatusResponse,
+        access: &Access,
+        file: &File,
+    ) -> anyhow::Result<BTreeSet<Name>> {
+        // A server that admits only its initial admin compares a login with its own password, not with the stored one.
+        let mut servers = status.members.iter().filter_map(|member| member.security.as_ref());
+        let login_tells = servers.all(|security| security.only_admin.is_empty());
+
         let mut right = BTreeSet::new();
         for (name, user) in &file.users {
             let Some(password) = user.password.as_ref().map(Secret::expose) else { continue };
             // For a new user, this finds out in time that the connection must not carry a password.
             let is_right = match self.client.has_password_at(address, name.as_str(), password).await? {
                 Some(is_right) => is_right,
-                None if !access.users.contains_key(name) => false,
+                None if !login_tells || !access.users.contains_key(name) => false,
                 None => match self.client.login(name.as_str(), password).await {
                     Ok(_) => true,
                     Err(ClientError::Invalid { .. }) => false,
