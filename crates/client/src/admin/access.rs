@@ -111,7 +111,7 @@ impl Client {
         self.ask(plan, request, async |link, request| access(link).show_access(request).await).await
     }
 
-    /// Whether the user has this password at that node; `None` if access control is off. Needs the role `admin`.
+    /// Whether the user has this password at that node; `None` if the node needs no user. Needs the role `admin`.
     pub async fn has_password_at(
         &self,
         address: &str,

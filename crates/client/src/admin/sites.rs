@@ -52,7 +52,7 @@ impl Client {
     /// Lets the cluster go on although `successor` was made from its data. This needs no majority.
     ///
     /// # Errors
-    /// [`ClientError::Invalid`] when the cluster knows no such successor, [`ClientError::Refused`] when its repository cannot be told.
+    /// [`ClientError::Invalid`] when the cluster knows no such successor, or when its repository cannot be told.
     pub async fn unfence(&self, successor: SystemId) -> Result<v1::UnfenceResponse, ClientError> {
         self.unfence_with(v1::UnfenceRequest { successor: successor.to_string(), force: false }).await
     }

@@ -1,4 +1,4 @@
-//! Fills the [`NodeView`] of a node that belongs to no cluster, as the agent does on a member.
+//! Fills the [view](crate::view::NodeView) of a node that belongs to no cluster, as the agent does on a member.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -23,11 +23,6 @@ impl Name {
     /// The limit of a certificate's common name.
     pub const BYTES_MAX: usize = 64;
 
-    /// Older binaries cannot decode such a name; see [`understudy_types::Feature::ColonsInNames`].
-    pub fn has_colon(&self) -> bool {
-        self.0.contains(':')
-    }
-
     pub fn as_str(&self) -> &str {
         &self.0
     }

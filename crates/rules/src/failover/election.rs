@@ -1,6 +1,6 @@
 //! Elections: which nodes may be promoted, where the new timeline begins, which node wins, and the new sync list.
 //!
-//! The Raft leader calls [`decide`] while an election is in progress. Every result comes from the same set of reports,
+//! The Raft leader calls [`decide()`] while an election is in progress. Every result comes from the same set of reports,
 //! so that S, F, the winner and the new sync list fit together. docs/internals/failover.md describes the steps.
 //!
 //! | term | meaning |

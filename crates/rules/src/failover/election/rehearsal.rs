@@ -11,8 +11,8 @@ use crate::health::assess::{Assessment, Handicap, Health};
 use crate::health::observation::{NodeReport, Seal};
 use crate::state::{ClusterState, Election};
 
-/// Decides as if an election had begun and every node of `reports` that can seal had sealed. The other arguments are those of [`decide`] and
-/// of the election. Without the primary among the reports, WAL that no candidate can fetch is given up in the end.
+/// Decides as if an election had begun and every node of `reports` that can seal had sealed. The other arguments are those of [`decide()`]
+/// and of the election. Without the primary among the reports, WAL that no candidate can fetch is given up in the end.
 pub fn rehearse(
     state: &ClusterState,
     reports: &Reports<'_>,
