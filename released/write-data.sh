@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Runs clusters with BINARY, which is 0.6.0 or later, and packs what they have stored into ARCHIVE. See docs/internals/contributing.md.
+# Runs clusters with BINARY, which is 0.7.0 or later, and packs what they have stored into ARCHIVE. See docs/internals/contributing.md.
 #
 #   a, b, c      the data directories of a restored cluster with access control, after a crash
-#   secure       the data directory of a cluster that was created with its admin, and set up by `apply`
-#   sole, spare  the data directories of a sole voter and its non-voter
+#   secure       the data directory of a cluster that was created with its admin, and set up by `apply`; a user owns a slot
+#   sole, spare  the data directories of a sole voter and its non-voter, after their votes have moved
 #   source       the data directory of the cluster to which they subscribe
 #   repository   the backups, the WAL and the users of the restored cluster and of its ancestor
 #   demoted      the data directory of a cluster that has moved to `replaced`, which `successor` has then replaced
@@ -49,7 +49,7 @@ await() {
 
 start() {
   "$binary" server --name "$1" --data-dir "$1" --listen "$host:940${number[$1]}" --peer-listen "$host:950${number[$1]}" \
-    --wal-segment-size 1MiB --disk-reserve 0 --site "site-$1" "${@:2}" 2>>"$1.log" 9<&- &
+    --wal-segment-size 1MiB --disk-reserve 0 --allow-open-peer-port --site "site-$1" "${@:2}" 2>>"$1.log" 9<&- &
   pid[$1]=$!
 }
 
@@ -118,6 +118,7 @@ END
 u apply applied.toml --endpoints "$host:9406"
 printf 'owner = "team"\ncluster.max_wal_senders = 9\n' >owned.toml
 u apply owned.toml --endpoints "$host:9406"
+at secure slot create owned --prefix shop/ --user app --password-file password
 crash secure
 
 start sole --initial-cluster "sole=$host:9507"
@@ -125,6 +126,9 @@ start spare --join "$host:9507" --non-voter
 at sole status --wait-for spare
 at sole put greeting hello
 await at spare get greeting --eventual
+for votes in yes no; do at sole members set-vote spare $votes; done
+at sole switchover --to spare
+await at spare switchover --to sole
 for name in sole spare; do crash $name; done
 
 # A cluster moves to another site, and is replaced there. The key changes on the way.
@@ -149,7 +153,7 @@ use_site successor
 await is_fenced replaced
 
 follow standby successor
-with_key restore --system-id "$(<successor.id)" --data-dir unstarted --no-archive
+with_key restore --system-id "$(<successor.id)" --data-dir unstarted --copy
 for name in demoted replaced successor standby; do crash $name; done
 
 # The ancestor has one node.
@@ -172,7 +176,7 @@ crash a
 
 # The restored cluster grows to three nodes.
 rm -r a
-restore ancestor restored --data-dir a --bump-revision 1000000000000
+restore ancestor restored --data-dir a --replace --bump-revision 1000000000000
 start a
 for name in b c; do
   start $name --join "$host:9501"

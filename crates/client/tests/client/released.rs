@@ -11,6 +11,7 @@ macro_rules! has_fields {
     };
 }
 
+mod applications;
 mod bulk;
 mod changes;
 mod errors;

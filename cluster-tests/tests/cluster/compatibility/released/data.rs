@@ -30,7 +30,11 @@ macro_rules! for_releases {
     ($check:ident, "1adf563") => {
         for_releases!($check, of_1adf563 = "1adf563");
         for_releases!($check, of_0e40274 = "0e40274");
+        for_releases!($check, "279232d");
+    };
+    ($check:ident, "279232d") => {
         for_releases!($check, of_279232d = "279232d");
+        for_releases!($check, of_1aa4a8e = "1aa4a8e");
     };
 }
 

@@ -20,6 +20,7 @@ const HOUR_MS: u64 = 60 * 60 * 1000;
 
 for_releases!(the_data_directories_and_the_dump_open_whole: check_data_directories, "cabef20"..);
 for_releases!(the_repository_opens_whole: check_repository, "cabef20"..);
+for_releases!(the_spare_stays_without_a_vote: check_spare, "279232d"..);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cluster_version_9_adds_opens_whole() -> Result<()> {
@@ -48,8 +49,20 @@ async fn what_cluster_version_9_adds_opens_whole() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_spare_of_279232d_stays_without_a_vote() -> Result<()> {
-    let fixture = Fixture::unpack("279232d")?;
+async fn the_slot_of_a_user_of_1aa4a8e_keeps_its_owner() -> Result<()> {
+    let fixture = Fixture::unpack("1aa4a8e")?;
+    let cluster = fixture.start(&["secure"])?;
+    let password = fixture.path("password");
+
+    let slots =
+        json_at(&cluster, &["slot", "list", "--user", "app", "--password-file", &password, "--timeout", "60s"])?;
+    ensure!(slots[0]["name"] == "owned", "{slots}");
+    ensure!(slots[0]["owner"] == "app", "{slots}");
+    cluster.finish().await
+}
+
+async fn check_spare(commit: &str) -> Result<()> {
+    let fixture = Fixture::unpack(commit)?;
     let cluster = fixture.start(&["sole", "spare"])?;
     at(&cluster, &["put", "updated", "1", "--timeout", "60s"]).await?;
 

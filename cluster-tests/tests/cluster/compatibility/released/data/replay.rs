@@ -39,7 +39,7 @@ fn every_raft_log_replays_to_its_recorded_state() -> Result<()> {
         }
         checked += 1;
     }
-    ensure!(checked >= 8, "only {checked} releases were found");
+    ensure!(checked >= 9, "only {checked} releases were found");
     Ok(())
 }
 

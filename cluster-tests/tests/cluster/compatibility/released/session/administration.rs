@@ -159,7 +159,7 @@ async fn operate(session: &mut Session) -> Result<()> {
         .await
 }
 
-/// Adds the node n4, replaces its data directory, moves the node to another address, and seeds it again.
+/// Adds the node n4, replaces its data directory, moves the node to another address, seeds it again, and moves its vote.
 async fn change_members(session: &mut Session) -> Result<()> {
     session.cluster.wait_settled().await?;
     session.cluster.launch_mut("n4").remove_flag("--join");
@@ -181,6 +181,15 @@ async fn change_members(session: &mut Session) -> Result<()> {
 
     session.run(&["members reseed n4 --timeout 60s", "members admit n4"]).await?;
     wait_for_reseed(&session.cluster, "n4").await?;
+    session.cluster.wait_settled().await?;
+
+    session
+        .run(&[
+            "members set-vote n4 no --timeout 60s",
+            "members set-vote n4 yes --timeout 60s",
+            "members set-vote nobody yes",
+        ])
+        .await?;
     session.cluster.wait_settled().await?;
     Ok(())
 }
