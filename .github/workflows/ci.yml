@@ -13,7 +13,7 @@ permissions:
 
 jobs:
   test:
-    runs-on: ubuntu-22.04
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -28,7 +28,7 @@ jobs:
       matrix:
         part: [seeds, releases, partitions, damage, kubernetes, compose, dotnet, links]
     # GitHub's runners lack cgroup v1, so the kubelet's test is left out unless this variable names another runner.
-    runs-on: ${{ matrix.part == 'kubernetes' && vars.KUBELET_RUNNER || 'ubuntu-22.04' }}
+    runs-on: ${{ matrix.part == 'kubernetes' && vars.KUBELET_RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -43,22 +43,20 @@ jobs:
   release:
     if: github.ref_type == 'tag'
     needs: [test, long]
-    # The C library of this system is older than that of Debian 12, so the binary also runs in the image.
-    runs-on: ubuntu-22.04
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
     permissions:
       contents: write
-    env:
-      CARGO_TARGET_DIR: target
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - name: Build the tarball, the package and the image
+      # The binary needs the C library that it was linked with, or a newer one. The image is built by a Docker in the container.
+      - name: Build the tarball, the package and the image in Debian 12
         run: |
-          rustup default 1.95
-          docker pull debian:bookworm-slim
-          cargo xtask dist --tag "$GITHUB_REF_NAME"
+          docker run --rm --init --privileged --cgroupns host --volume /var/lib/docker --volume "$PWD:/src" --workdir /src \
+            --env CARGO_TARGET_DIR=target --env GITHUB_REF_NAME \
+            rust:1.95-bookworm sh -c 'git config --global safe.directory /src && cargo xtask dist --tag "$GITHUB_REF_NAME"'
       - name: Draft the release
         env:
           GH_TOKEN: ${{ github.token }}

@@ -116,6 +116,12 @@ def from_last_release(common: Values) -> None:
     assert identity(release) == before
     assert all(pod["spec"]["containers"][0]["image"] == "understudy:dev" for pod in release.pods().values())
 
+    # The new chart goes back by its tag, and forward again.
+    release.upgrade(image=values["image"])
+    assert all(pod["spec"]["containers"][0]["image"] == "understudy:released" for pod in release.pods().values())
+    release.upgrade(image=common["image"])
+    release.ask("finish-upgrade")
+
     # The chart has taken over its record, so the file of an operator resets nothing.
     Path("own.toml").write_text("cluster.max_replication_slots = 9")
     release.ask("apply", "own.toml")
@@ -141,7 +147,5 @@ def identity(release: Release) -> object:
     """The members, and the names, selectors and secrets of the objects."""
     kinds = "statefulsets,services,secrets,configmaps,serviceaccounts,pdb,pvc"
     objects = get(kinds, f"--selector=app.kubernetes.io/instance={release.name}")["items"]
-    # The chart of 0.6.0 lacks this Secret, which is a copy of the CA.
-    objects = [it for it in objects if it["metadata"]["name"] != f"{release.name}-trust"]
     selectors = {(it["kind"], it["metadata"]["name"]): it.get("spec", {}).get("selector") for it in objects}
     return release.node_ids(), selectors, [it["data"] for it in objects if it["kind"] == "Secret"]

@@ -11,7 +11,7 @@ import grpc
 import pytest
 from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
-from support import ROOT, until
+from support import ROOT
 
 import understudy
 from understudy import Client, OutcomeUnknown, Position, Range, compare, errors, prefix, step
@@ -235,12 +235,6 @@ def test_transact_keeps_its_result_while_it_resolves(node, db):
     assert db.transact(lambda tx: runs.append(tx.put("k", "v")) or "order 17", resolve_for=30) == "order 17"
     assert len(runs) == 1
     assert node.requests[0] == node.requests[1]
-
-
-def test_leases_are_renewed_singly_at_a_node_of_the_last_release(node, db):
-    leases = [db.lease(3), db.lease(3)]
-    until(lambda: len(node.requests) >= 4)
-    assert all(lease.remaining() for lease in leases)
 
 
 @pytest.mark.parametrize(

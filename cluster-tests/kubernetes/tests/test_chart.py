@@ -120,6 +120,35 @@ def test_memory_follows_the_limit(limit, memory):
     assert f"--memory={memory}" in server(f"resources.limits.memory={limit}")["spec"]["containers"][0]["args"]
 
 
+def released_names(pattern):
+    return set(re.findall(pattern, (DOCKER.parent / "released/command-line.txt").read_text(), re.MULTILINE))
+
+
+def unreleased_flags(text):
+    return set(re.findall(r"(?<![\w-])--[a-z][a-z-]*", text)) - released_names(r"^understudy.* (--[a-z-]+): ")
+
+
+@pytest.mark.parametrize("assignments", ["replicas=3", OPEN, EVERYTHING, STANDBY, STOPPED])
+def test_the_image_of_the_last_release_knows_every_setting_and_flag(assignments):
+    objects = render(assignments)
+    files = [objects["ConfigMap/db"]["data"]["understudy.toml"]]
+    for pod in pods(objects).values():
+        files += [text for name, text in pod["metadata"].get("annotations", {}).items() if name.endswith(".toml")]
+        for container in pod["spec"]["containers"]:
+            assert not unreleased_flags(" ".join(container.get("command", []) + container.get("args", [])))
+
+    keys = set(re.findall(r"^(\w+) = ", "\n".join(files), re.MULTILINE))
+    assert "data_dir" in keys
+    assert keys <= released_names(r"^(?:server|cluster) setting (\w+): ")
+
+
+def test_the_image_of_the_last_release_knows_every_flag_of_compose():
+    of_other_programs = {"--directory", "--group", "--owner", "--rm"}
+    for name in ["backup", "compose", "five", "replica", "secure"]:
+        lines = (DOCKER / f"{name}.yaml").read_text().splitlines()
+        assert unreleased_flags("\n".join(it for it in lines if not it.lstrip().startswith("#"))) <= of_other_programs
+
+
 def test_the_server_accepts_the_settings_and_the_certificates(tmp_path):
     values = {
         "serverSettings": {"disk_reserve": 2_000_000_000, "auto_replace": False},

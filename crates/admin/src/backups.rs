@@ -160,6 +160,7 @@ impl Backups {
             node: view.cluster.members.get(&view.me).map(|member| member.name.clone()).ok_or(BackupError::NotMember)?,
             history: view.cluster.history.clone(),
             generation: view.cluster.generation,
+            cluster_version: view.cluster.version,
             is_suspect: is_new_backup_suspect(&view.cluster, view.me),
             access: Arc::clone(&view.cluster.access),
             settings: view.cluster.settings.clone(),

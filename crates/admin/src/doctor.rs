@@ -1,7 +1,7 @@
 //! `doctor`: finds what is failing or could be safer, and says what to do about it.
 //!
 //! [`examine`] draws the conclusions from statuses, and does no IO of its own. A server gathers the statuses from the other members
-//! (`gather`). The command line gathers them itself if the servers are too old for that, or cannot reach each other.
+//! (`gather`). The command line gathers them itself if the servers cannot reach each other.
 
 mod cluster;
 mod gather;

@@ -12,6 +12,7 @@
 //! | `sites` | demotes the cluster, and lifts fences |
 //! | `markers` | restore points and switches of the WAL segment |
 //! | [`verify`] | compares the data of the members, and seeds one of them again |
+//! | `upgrade` | finishes an upgrade |
 //! | `stop` | the order to stop this server |
 //! | [`usage`] | what takes the space |
 //! | [`access`] | logins, and changes of users, roles and host rules |
@@ -40,6 +41,7 @@ mod stop;
 pub mod subscriptions;
 mod switchover;
 pub mod undo;
+mod upgrade;
 pub mod usage;
 pub mod verify;
 

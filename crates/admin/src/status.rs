@@ -381,6 +381,8 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
             .map_or_else(String::new, |unsatisfied| unsatisfied.to_string()),
         cluster_version: cluster.version.get(),
         newest_version: ClusterVersion::NEWEST.get(),
+        version_rise_time: crate::upgrade::trial_left_ms(view)
+            .map(|left_ms| convert::timestamp_from_millis(unix_ms().saturating_add_unsigned(left_ms))),
         recovery: recovery_status(view),
         fenced: fenced(view),
         demotion: cluster.demotion.map(|demotion| v1::DemotionStatus {

@@ -120,7 +120,10 @@ impl Checkpoints {
     /// Removes the checkpoints of an earlier process from `data_dir`. Blocks on IO.
     pub fn new(data_dir: &Path) -> Self {
         let dir = data_dir.join(CHECKPOINTS);
-        remove(&dir);
+        let entries = std::fs::read_dir(&dir).into_iter().flatten().flatten();
+        for entry in entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+            remove(&entry.path());
+        }
         Self { dir, digests: Arc::default(), created_count: AtomicU64::new(0) }
     }
 

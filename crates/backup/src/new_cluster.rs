@@ -34,8 +34,8 @@ use understudy_types::data_dir::{
 };
 use understudy_types::text::with_causes;
 use understudy_types::{
-    FileError, Incarnation, Lsn, NodeId, NodeName, Position, RevisionBump, SegmentNo, SegmentSize, SystemId,
-    TimelineHistory, TimelineHistoryError, TimelineSwitch,
+    ClusterVersion, FileError, Incarnation, Lsn, NodeId, NodeName, Position, RevisionBump, SegmentNo, SegmentSize,
+    SystemId, TimelineHistory, TimelineHistoryError, TimelineSwitch,
 };
 use understudy_wal::files::{Files, RealFiles, read_file};
 use understudy_wal::segment::parse_segment_file_name;
@@ -58,6 +58,9 @@ pub struct NewCluster {
     /// The timelines of the old cluster up to `end`.
     pub history: Vec<HistoryEntry>,
     pub settings: Settings,
+    /// The cluster version of the data. Releases before 0.8.0 have not recorded it.
+    #[serde(default)]
+    pub version: ClusterVersion,
     /// The `archive_command` of the old cluster. The new one does not use it, because its files would get the names of
     /// those that the old cluster has stored.
     pub old_archive_command: String,

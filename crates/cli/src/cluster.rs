@@ -13,4 +13,5 @@ pub mod reach;
 pub mod restart;
 pub mod status;
 pub mod switchover;
+pub mod upgrade;
 pub mod verify;

@@ -157,6 +157,8 @@ pub enum Command {
     Stop(StopArgs),
     /// Restart a server, or all servers one after the other, also to start a new version of the binary
     Restart(RestartArgs),
+    /// Raise the cluster version now, instead of a week after an upgrade; no member can then go back to the release before
+    FinishUpgrade,
     /// List or change the members of the cluster
     #[command(subcommand)]
     Members(MembersCommand),

@@ -148,6 +148,7 @@ async fn run(cli: Cli, printer: Printer, timeout: &Timeout) -> anyhow::Result<Re
         Command::Restart(args) => {
             restart::restart(&connect().await?, printer, cli.global.timeout.map(|timeout| timeout.0), args).await
         }
+        Command::FinishUpgrade => cluster::upgrade::finish(&connect().await?).await,
         Command::Replication { wide } => {
             with_warnings(connect().await?, printer, async |client| standbys::run(client, wide).await).await
         }

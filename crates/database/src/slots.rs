@@ -27,7 +27,7 @@ use understudy_rules::access::Caller;
 use understudy_rules::reads::reading::{Verdict, judge};
 use understudy_store::{KeyRange, KeySet};
 use understudy_types::limits::{self, KEY_BYTES_MAX, REPLICATED_RANGES_BYTES_MAX, REPLICATED_RANGES_MAX};
-use understudy_types::{Feature, Position, ReplicationName, RequestId, SystemId, TimelineId, WatchExt};
+use understudy_types::{Position, ReplicationName, RequestId, SystemId, TimelineId, WatchExt};
 
 use crate::Database;
 use crate::access::RequestTarget;
@@ -149,8 +149,6 @@ impl Database {
         let slot = Slot { keys, is_temporary, subscriber, owner: rights.owner().cloned(), ..Slot::default() };
         if slot.owner.is_some() {
             rights.check_keys(&self.guard, caller, OPERATION, &slot)?;
-            let too_early = |error| RpcError::refused(OPERATION, &format!("{error}"));
-            cluster.version.check(Feature::OwnedSlots).map_err(too_early)?;
         }
         let creating = async {
             let Some(consumer) = &replace_for else {

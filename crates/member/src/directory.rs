@@ -11,6 +11,7 @@
 //! | `staging` | restores while the server runs |
 //! | [`disk`] | measures the free space and keeps a reserve |
 //! | `seed_wait` | how long a delayed standby has waited for its seed |
+//! | `trial` | how long the node has run a new release |
 //! | `reseed` | an operator's order to seed this node |
 //! | `vanish` | notices a data directory that is no longer at its path |
 
@@ -25,4 +26,5 @@ pub(crate) mod seed_wait;
 pub(crate) mod shown;
 pub(crate) mod staging;
 pub mod start;
+pub(crate) mod trial;
 pub(crate) mod vanish;

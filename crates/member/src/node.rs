@@ -40,6 +40,7 @@ use crate::directory::opening::DataOpener;
 use crate::directory::promises::PromiseFile;
 use crate::directory::reseed::Order;
 use crate::directory::seed_wait::SeedWait;
+use crate::directory::trial::Trial;
 use crate::directory::vanish;
 pub use crate::error::NodeError;
 use crate::exposure::Exposure;
@@ -82,6 +83,8 @@ pub struct NodeConfig {
     pub auto_join: Option<AutoJoin>,
     /// How long the node listens for an existing cluster before it creates one; `None` for what suits the network.
     pub creation_wait: Option<Duration>,
+    /// How long the node runs a new release before the cluster version may rise.
+    pub trial_period: Duration,
     /// The archive that the node follows, until its data is promoted.
     pub standby_of: Option<StandbyOf>,
     /// Opens an encrypted repository.
@@ -206,6 +209,10 @@ impl Node {
         let lifecycle = run_blocking(move || KnownSuccessors::open(&*files, &path, known_system_id)).await;
         let lifecycle =
             lifecycle.map_err(|error| NodeError::Failed(format!("cannot read the file successors: {error}")))?;
+        let files = Arc::clone(&machine.files);
+        let path = data_dir.path().to_owned();
+        let trial_period = config.trial_period;
+        let trial = Arc::new(run_blocking(move || Trial::open(files, &path, trial_period)).await);
         let promised = promises.get();
         let voter_state = watch::Sender::new(VoterState {
             system_id: known_system_id,
@@ -272,6 +279,7 @@ impl Node {
             peer_filter,
             seed_sender: Arc::new(SeedSender::new(Arc::clone(&checkpoints), SeedSenderSettings::default())),
             checkpoints,
+            trial,
             space,
             view: watch::Sender::new(Arc::new(view)),
             outgoing,

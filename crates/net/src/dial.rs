@@ -40,8 +40,7 @@ pub struct Tuning {
     pub ping_timeout: Duration,
     /// Send pings also while there is no request.
     pub ping_while_idle: bool,
-    /// Show the server [that its answer still arrives](crate::liveness). Other gRPC servers than ours take that for abuse, and
-    /// one of 0.5.0 reads nothing more until it can write its answer.
+    /// Show the server [that its answer still arrives](crate::liveness). Other gRPC servers than ours take that for abuse.
     pub sends_progress_pings: bool,
     /// See [`SocketOptions::unacknowledged_max`].
     pub unacknowledged_max: Option<Duration>,

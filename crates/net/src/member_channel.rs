@@ -20,7 +20,7 @@ use understudy_types::{NodeId, NodeName};
 
 use crate::{DialError, Dialer, Tuning};
 
-/// The node id of the intended receiver, in decimal. Older servers neither send nor check it.
+/// The node id of the intended receiver, in decimal.
 const TARGET_HEADER: HeaderName = HeaderName::from_static("understudy-target-node");
 
 /// Refuses a request that is meant for another node than `me`, whose name is `name`.
@@ -137,7 +137,7 @@ mod tests {
             check_target(&headers, NodeId::new(17), &"a".parse().unwrap())
         };
         assert!(check(Some(17)).is_ok());
-        assert!(check(None).is_ok(), "older servers name no target");
+        assert!(check(None).is_ok(), "a call to an address names no target");
         assert!(is_turned_away(&check(Some(18)).unwrap_err()));
     }
 

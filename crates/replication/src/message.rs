@@ -26,8 +26,6 @@ pub struct Start {
     pub damage_epoch: u64,
     /// Set when the winner of an election fetches WAL from a sealed node.
     pub fetch: Option<FetchRange>,
-    /// The upstream may leave out the zeros of fillers. Older releases do not set this.
-    pub restores_zeros: bool,
 }
 
 /// The WAL that the winner of an election requests from a sealed node.

@@ -23,7 +23,7 @@ use understudy_net::listen::Remote;
 use understudy_net::peer_identity::PeerIdentity;
 use understudy_net::stream_limit::{StreamLimit, StreamPermit};
 use understudy_rules::settings::Settings;
-use understudy_types::{Lsn, NodeId, OldRelease, TimelineHistory, WatchExt, WatchReceiverExt};
+use understudy_types::{Lsn, NodeId, TimelineHistory, WatchExt, WatchReceiverExt};
 use understudy_wal::Decoder;
 
 use crate::MESSAGE_BYTES_MAX;
@@ -202,9 +202,6 @@ impl<H: UpstreamHooks> internal::replication_server::Replication for Replication
         let peer_identity = PeerIdentity::of(&request)?;
         let mut inbound = request.into_inner();
         let start = self.read_start(&mut inbound).await?;
-        if !start.restores_zeros {
-            return Err(Status::failed_precondition(OldRelease { peer: self.hooks.name_of(start.node) }.to_string()));
-        }
         if start.fetch.is_none() {
             self.wait_until_serving().await;
         }

@@ -31,7 +31,7 @@ impl From<Start> for internal::Start {
             timeline: start.timeline.get(),
             start_lsn: start.start_lsn.get(),
             damage_epoch: start.damage_epoch,
-            restores_zeros: start.restores_zeros,
+            restores_zeros: true,
             fetch: start
                 .fetch
                 .map(|range| internal::Fetch { election_timeline: range.election.get(), until_lsn: range.until.get() }),
@@ -50,7 +50,6 @@ impl From<internal::Start> for Start {
             timeline: TimelineId::new(start.timeline),
             start_lsn: Lsn::new(start.start_lsn),
             damage_epoch: start.damage_epoch,
-            restores_zeros: start.restores_zeros,
             fetch: start.fetch.map(|range| FetchRange {
                 election: TimelineId::new(range.election_timeline),
                 until: Lsn::new(range.until_lsn),
@@ -196,7 +195,6 @@ mod tests {
     fn messages_are_equal_after_encoding_and_decoding() {
         let fetch = Some(FetchRange { election: TimelineId::new(9), until: Lsn::new(10) });
         let start = Start {
-            restores_zeros: true,
             system_id: SystemId::new(1),
             wal_format_version: 2,
             segment_size_bytes: 3,

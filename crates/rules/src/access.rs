@@ -41,7 +41,7 @@ pub struct Access {
     pub revision: u64,
     /// While it is off, everybody may do everything.
     pub enabled: bool,
-    /// Stored format. Only members of 0.6.0 go by it; the checks of INV-RIGHTS always apply.
+    /// Stored format only; the checks of INV-RIGHTS always apply.
     #[serde(default, skip_serializing_if = "is_default")]
     pub strict: bool,
     pub users: BTreeMap<Name, User>,

@@ -17,6 +17,7 @@
 //! | [`retention`] | which WAL and history are kept, and which node archives them |
 //! | [`resources`] | how memory is divided, and what is refused when a disk fills up or hangs |
 //! | [`access`] | who may do what |
+//! | [`upgrade`] | when the cluster version rises |
 //! | [`settings`] | which cluster settings exist and which values are valid |
 
 pub mod access;
@@ -31,4 +32,5 @@ pub mod settings;
 pub mod state;
 pub mod succession;
 pub mod sync;
+pub mod upgrade;
 pub mod writes;

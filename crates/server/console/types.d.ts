@@ -122,7 +122,7 @@ interface Overview {
   is_outside: boolean;
   is_cut_off: boolean;
   serves_reads: boolean;
-  /** Base64. A node of 0.6.0 does not send them. */
+  /** Base64. */
   granted?: string[];
   monitor: {
     events: ClusterEvent[];

@@ -25,8 +25,11 @@ pub const WAL_WATERMARK: &str = "wal/watermark";
 pub const WAL_SERIAL: &str = "wal/serial";
 /// The keys and values, in RocksDB.
 pub const STORE: &str = "store";
-/// Copies of the store for seeds and backups in progress, and other scratch data. Each start removes it.
+/// Copies of the store for seeds and backups in progress, and other scratch data. Each start removes its directories.
 pub const CHECKPOINTS: &str = "checkpoints";
+/// How long the node has run a binary for a newer cluster version. It is there because 0.7.0 removes the whole directory at its
+/// start, so the count begins again after a node has gone back.
+pub const TRIAL: &str = "checkpoints/trial";
 /// How far the data has been visible.
 pub const SHOWN: &str = "shown";
 /// How old the history of the keys is.

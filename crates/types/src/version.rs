@@ -2,7 +2,8 @@
 //!
 //! Members run different programs while a cluster is being updated. A node that cannot read a command, a WAL record or a
 //! message would have to stop, so new kinds are written only after every member supports them. The cluster state holds
-//! the cluster version. The Raft leader raises it when all members support a newer one, and it never goes back.
+//! the cluster version. It rises when an upgrade is finished, and never goes back. Until then, every member may return to the
+//! release before, so that release must be able to read all that a member stores, also in the repository.
 //!
 //! This binary works only in clusters of [`ClusterVersion::OLDEST`] or newer. It reads what older versions have stored, and
 //! raises such a cluster to that version before it opens any data.
@@ -24,18 +25,14 @@ pub struct ClusterVersion(u32);
 pub enum Feature {
     /// Every change of the cluster state, except those that the rise to [`ClusterVersion::OLDEST`] needs.
     Changes,
-    /// A member gains or loses its vote, and keeps its data.
-    MovingVotes,
-    /// A slot belongs to the user who has created it.
-    OwnedSlots,
 }
 
 /// Some member may not be able to read a new format yet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{feature} needs cluster version {}, but the cluster has version {present}; start the new binary on every member, and \
-     the version rises automatically",
-    .feature.since()
+    "{feature} needs cluster version {}, but the cluster has version {present}; {}",
+    .feature.since(),
+    .feature.since().how_to_reach()
 )]
 pub struct NotAllowedYet {
     pub feature: Feature,
@@ -55,7 +52,7 @@ pub struct ProgramTooOld {
 /// Another server is too old to run beside this one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{peer} runs a release before 0.6.0, and this binary cannot run beside it; upgrade all members to 0.6.0 first, or stop all \
+    "{peer} runs a release before 0.7.0, and this binary cannot run beside it; upgrade all members to 0.7.0 first, or stop all \
      members and start them on this binary"
 )]
 pub struct OldRelease {
@@ -64,10 +61,10 @@ pub struct OldRelease {
 
 impl ClusterVersion {
     pub const FIRST: Self = Self(1);
-    /// The oldest version in which this program works, that of 0.6.0.
-    pub const OLDEST: Self = Self(12);
+    /// The oldest version in which this program works, that of 0.7.0.
+    pub const OLDEST: Self = Self(13);
     /// The newest version that this program supports.
-    pub const NEWEST: Self = Self(13);
+    pub const NEWEST: Self = Self(14);
 
     /// Zero stands for a node or a message from before there were cluster versions.
     pub const fn new(number: u32) -> Self {
@@ -92,6 +89,15 @@ impl ClusterVersion {
     pub fn check_supported(self) -> Result<(), ProgramTooOld> {
         if self <= Self::NEWEST { Ok(()) } else { Err(ProgramTooOld { cluster: self }) }
     }
+
+    /// What an operator does to raise a cluster to this version.
+    fn how_to_reach(self) -> &'static str {
+        if self <= Self::OLDEST {
+            "start the new binary on a majority of the voters, and the version rises automatically"
+        } else {
+            "start the new binary on every member, and run the command finish-upgrade"
+        }
+    }
 }
 
 impl Feature {
@@ -99,7 +105,6 @@ impl Feature {
     pub const fn since(self) -> ClusterVersion {
         match self {
             Self::Changes => ClusterVersion::OLDEST,
-            Self::MovingVotes | Self::OwnedSlots => ClusterVersion(13),
         }
     }
 }
@@ -122,8 +127,6 @@ impl fmt::Display for Feature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Changes => "a change of the cluster",
-            Self::MovingVotes => "moving a vote",
-            Self::OwnedSlots => "a slot of a user without the role replication",
         })
     }
 }
@@ -137,11 +140,16 @@ mod tests {
         let refused = ClusterVersion::FIRST.check(Feature::Changes).expect_err("too early");
         assert_eq!(
             refused.to_string(),
-            "a change of the cluster needs cluster version 12, but the cluster has version 1; start the new binary on every \
-             member, and the version rises automatically"
+            "a change of the cluster needs cluster version 13, but the cluster has version 1; start the new binary on a \
+             majority of the voters, and the version rises automatically"
         );
-        assert_eq!(ClusterVersion::new(12).check(Feature::Changes), Ok(()));
-        assert_eq!(ClusterVersion::new(13).check(Feature::Changes), Ok(()));
+        assert_eq!(ClusterVersion::OLDEST.check(Feature::Changes), Ok(()));
+        assert_eq!(ClusterVersion::NEWEST.check(Feature::Changes), Ok(()));
+    }
+
+    #[test]
+    fn the_way_to_the_newest_version_names_the_command() {
+        assert!(ClusterVersion::NEWEST.how_to_reach().ends_with("finish-upgrade"));
     }
 
     #[test]
@@ -151,6 +159,6 @@ mod tests {
         assert_eq!(ClusterVersion::NEWEST.check_supported(), Ok(()));
         let next = ClusterVersion::new(ClusterVersion::NEWEST.get() + 1);
         let refused = next.check_supported().expect_err("too new").to_string();
-        assert!(refused.contains("version 14") && refused.contains("up to 13"), "{refused}");
+        assert!(refused.contains("version 15") && refused.contains("up to 14"), "{refused}");
     }
 }

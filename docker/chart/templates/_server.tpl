@@ -93,7 +93,6 @@ env:
   - {name: UNDERSTUDY_ENDPOINTS, value: "localhost:7400"}
   {{- include "understudy.adminEnv" . | nindent 2 }}
   {{- if not .Values.auth.enabled }}
-  {{- /* Not in the file, which a pod of 0.6.0 would refuse during an upgrade. */}}
   - {name: UNDERSTUDY_ALLOW_OPEN, value: "true"}
   {{- end }}
   {{- with .Values.s3.region }}

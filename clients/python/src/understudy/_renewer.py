@@ -13,7 +13,6 @@ from ._transport.forks import is_forked
 from ._transport.locator import Locator
 from ._transport.router import Router
 from ._transport.runtime import Runtime
-from ._transport.wire import Unimplemented
 from .errors import Error, UnknownLease, UsageError
 from .v1 import lease_pb2
 
@@ -28,8 +27,6 @@ LEASES_MAX = 1000
 CALL_TIME_MIN = 1.0
 """A lease that is about to end must not cut the call of the others short."""
 RETRY_PAUSE = 0.2
-SINGLY_TIME = 60.0
-"""How long each lease gets its own call after a node of 0.6.0 has answered."""
 NAP_MAX = 0.1
 """A new lease may be due earlier than all others, and timers stand still while the machine is suspended."""
 
@@ -75,7 +72,6 @@ class Renewer:
         self._due: dict[Term, float] = {}
         """The time of the next keep-alive; infinite while one is on its way."""
         self._first_due = math.inf
-        self._singly_until = -math.inf
         self._is_running = False
 
     def add(self, term: Term) -> None:
@@ -131,9 +127,8 @@ class Renewer:
         return terms
 
     def _begin(self, terms: list[Term]) -> None:
-        size = 1 if now() < self._singly_until else LEASES_MAX
-        for start in range(0, len(terms), size):
-            batch = terms[start : start + size]
+        for start in range(0, len(terms), LEASES_MAX):
+            batch = terms[start : start + LEASES_MAX]
             self._runtime.spawn(self._renew_batch(batch), partial(self._plan, batch))
 
     async def _renew_batch(self, terms: list[Term]) -> None:
@@ -141,9 +136,6 @@ class Renewer:
         try:
             if living := [term for term in terms if term.remaining()]:
                 slow = await self._send(living)
-        except Unimplemented:
-            self._singly_until = now() + SINGLY_TIME
-            slow = terms if len(terms) > 1 else []
         except Error:
             pass
 

@@ -18,7 +18,7 @@ from ._results import Commit, Entry, Position, commit_of, entries_of, position_o
 from ._session import GRACE_TIME, Read, Session, time_left
 from ._transport.forks import is_forked
 from ._transport.router import QUIET_TIME, Stream
-from .errors import Error, InvalidArgument, PositionAbandoned, Refused, Unauthenticated, Unavailable, WrongCluster
+from .errors import Error, InvalidArgument, PositionAbandoned, Unauthenticated, Unavailable, WrongCluster
 from .v1 import kv_pb2 as kv
 from .v1 import slot_pb2
 
@@ -180,8 +180,6 @@ class Pages(Feed[T]):
 
     def _take(self, message: kv.ScanResponse) -> None:
         request = self._request
-        if request.reverse and not message.reverse:
-            raise Refused("the server is too old for a reverse scan; update it")
         self.position = position_of(message.read_position)
         self._token = message.token
         self._session.note(self.position, self._token)

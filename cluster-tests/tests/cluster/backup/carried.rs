@@ -161,7 +161,7 @@ async fn a_seeded_node_serves_a_watch_from_before_its_seed_and_has_everything_as
     let primary = cluster.wait_for("a primary", WAIT_MAX, |view| view.writable_primary()).await?;
     let refused =
         hold_slot(&cluster, &primary, SEEDED, ClusterVersion::new(7)).await.err().context("an old node is seeded")?;
-    ensure!(refused.to_string().contains("runs a release before 0.6.0"), "{refused}");
+    ensure!(refused.to_string().contains("runs a release before 0.7.0"), "{refused}");
 
     cluster.start_node(SEEDED)?;
     cluster.wait_rejoined(SEEDED, WAIT_MAX).await?;

@@ -1,10 +1,11 @@
 //! A cluster whose servers are updated one after the other. `cargo xtask test` builds the server of the last release.
 
 mod features;
+mod way_back;
 
+use std::cell::Cell;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -25,16 +26,34 @@ mod long {
 
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs last release"]
-    async fn a_running_cluster_is_updated_and_fails_over_while_both_versions_run() -> Result<()> {
-        update_from(tool("the last release", "UNDERSTUDY_LAST_RELEASE")?).await
+    async fn a_running_cluster_is_updated_goes_back_and_is_updated_again() -> Result<()> {
+        let earlier = tool("the last release", "UNDERSTUDY_LAST_RELEASE")?;
+        let options = Options { binary: Some(earlier.clone()), ..Options::default() };
+        let mut scenario = Scenario::start_with(&options).await?;
+        let writer = Client::connect(scenario.cluster.endpoints(), ClientOptions::default()).await?;
+        let acknowledged = Cell::new(0);
+
+        let operating = async {
+            let archive = way_back::back_up_with(&earlier, &scenario.cluster).await?;
+            update_from_last_release(&mut scenario, &writer).await?;
+            way_back::go_back(&mut scenario, &earlier, &archive, &acknowledged).await?;
+            way_back::update_and_finish(&scenario.cluster).await
+        };
+        tokio::select! {
+            outcome = way_back::write_numbered_keys(&writer, &acknowledged) => outcome.context("a request failed")?,
+            outcome = operating => outcome?,
+        }
+
+        way_back::check_numbered_keys(&scenario.cluster, acknowledged.get()).await?;
+        crate::storage::verify::check_upgraded(&scenario.cluster, "1d").await?;
+        scenario.verdict().await.map(drop)
     }
 }
 
-async fn update_from(earlier: PathBuf) -> Result<()> {
-    let mut scenario = Scenario::start_with(&Options { binary: Some(earlier), ..Options::default() }).await?;
-    let writer = Client::connect(scenario.cluster.endpoints(), ClientOptions::default()).await?;
+async fn update_from_last_release(scenario: &mut Scenario, writer: &Client) -> Result<()> {
     let released = cluster_version(&scenario.cluster).await?;
-    let old = features::write_old_keys(&writer).await?;
+    let old = features::write_old_keys(writer).await?;
+    way_back::install(&scenario.cluster, &server_binary()?)?;
     let writing = async {
         for number in 0_u64.. {
             writer.put(features::SEQUENCE, number.to_string()).await?;
@@ -43,15 +62,11 @@ async fn update_from(earlier: PathBuf) -> Result<()> {
     };
     tokio::select! {
         outcome = writing => outcome.context("a request failed")?,
-        outcome = update_with_failovers(&mut scenario, released) => outcome?,
+        outcome = update_with_failovers(scenario, released) => outcome?,
     }
-    let is_newest = |view: &View| view.latest().filter(|it| it.cluster_version == it.newest_version).map(drop);
-    scenario.cluster.wait_for("the newest version", WAIT_MAX, is_newest).await?;
-    features::use_all(&writer, old).await?;
-    features::use_forwarding(&scenario.cluster).await?;
-    crate::storage::verify::check_upgraded(&scenario.cluster, "1d").await?;
-    scenario.verdict().await?;
-    Ok(())
+
+    features::use_all(writer, old).await?;
+    features::use_forwarding(&scenario.cluster).await
 }
 
 async fn cluster_version(cluster: &Cluster) -> Result<ClusterVersion> {
@@ -125,7 +140,8 @@ impl Roles {
 async fn update(scenario: &mut Scenario, name: &str) -> Result<()> {
     println!("updating {name}");
     scenario.cluster.stop_node(name).await?;
-    scenario.cluster.launch_mut(name).binary = server_binary()?;
+    let installed = way_back::installed(&scenario.cluster);
+    scenario.cluster.launch_mut(name).binary = installed;
     scenario.cluster.start_node(name)?;
     scenario.cluster.wait_settled().await?;
     scenario.workload.wait_more(SOME, SOME, WAIT_MAX).await.map(drop)

@@ -153,3 +153,68 @@ async fn a_node_that_cannot_join_says_why() -> Result<()> {
     other.finish().await?;
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_does_not_know_a_node_with_a_raft_log_does_not_end_it() -> Result<()> {
+    let mut cluster = start_alone(&options()).await?;
+    let join = cluster.launch("n2").arguments.clone();
+    let password = cluster.dir().join("password").display().to_string();
+    std::fs::write(&password, "only-for-this-test")?;
+
+    // Founders that disagree about their admin stop after the first entries of a Raft log, as a node that was just added may.
+    let founders = format!("n2={},n3={}", cluster.peer_address("n2"), cluster.peer_address("n3"));
+    for name in ["n2", "n3"] {
+        let launch = cluster.launch_mut(name);
+        launch.remove_flag("--join");
+        launch.set_flag("--initial-cluster", &founders);
+        launch.set_flag("--initial-admin", name);
+        launch.set_flag("--initial-admin-password-file", &password);
+        cluster.start_node(name)?;
+    }
+    let has_log =
+        |_: &View| ["n2", "n3"].iter().any(|it| cluster.log(it).contains("the same --initial-admin")).then_some(());
+    cluster.wait_for("a Raft log", WAIT_MAX, has_log).await?;
+    for name in ["n2", "n3"] {
+        cluster.kill9(name)?;
+    }
+
+    cluster.launch_mut("n2").arguments = join;
+    cluster.start_node("n2")?;
+    let waits = |view: &View| view.answer("n2")?.not_writable_reason.contains("is not empty").then_some(());
+    cluster.wait_for("n2 to wait with the refusal", WAIT_MAX, waits).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_ends_an_empty_node_only_by_the_latest_cluster_state() -> Result<()> {
+    let names = ["n1", "n2", "n3", "n4"].map(str::to_owned).to_vec();
+    let options = Options { joining: names[3..].to_vec(), names, ..Options::default() };
+    let options = options.node("n4", &["--allow-open-peer-port=false"]);
+    let mut cluster = Cluster::start(&options).await?;
+    let password = cluster.dir().join("password").display().to_string();
+    std::fs::write(&password, "only-for-this-test")?;
+    at(&cluster, &["user", "add", "admin", "--role", "admin", "--new-password-file", &password]).await?;
+    let as_admin = |action| ["access", action, "--user", "admin", "--password-file", &password, "--timeout", "60s"];
+
+    // Without TLS, n4 may not join a cluster that has users.
+    at(&cluster, &as_admin("enable")).await?;
+    let lagging = cluster.peer_address("n3").to_owned();
+    cluster.launch_mut("n4").set_flag("--join", &lagging);
+    cluster.start_node("n4")?;
+    ensure!(!cluster.wait_exit("n4").await?.success());
+    ensure!(cluster.log("n4").contains("--allow-open-peer-port"), "n4 has ended for another reason");
+
+    // n3 misses that access control is turned off, and has nobody to ask.
+    cluster.stop_node("n3").await?;
+    at(&cluster, &as_admin("disable")).await?;
+    cluster.kill9_all()?;
+    for name in ["n3", "n4"] {
+        cluster.start_node(name)?;
+    }
+    let waits = |view: &View| view.answer("n4")?.not_writable_reason.contains("latest cluster state").then_some(());
+    cluster.wait_for("n4 to wait", WAIT_MAX, waits).await?;
+
+    cluster.start_all()?;
+    cluster.wait_for("n4 to be a voter", WAIT_MAX, |view| is_voter(view, "n4").then_some(())).await?;
+    cluster.finish().await
+}

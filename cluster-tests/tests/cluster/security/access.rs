@@ -255,6 +255,7 @@ fn other_calls() -> Vec<Row> {
         row("Cluster/RemoveMember", ADMIN, named("absent")),
         row("Members/Admit", ADMIN, named("no name")),
         row("Members/SetVote", ADMIN, named("absent")),
+        row("Members/FinishUpgrade", ADMIN, ()),
         row("Cluster/ReplaceMember", ADMIN, named("absent")),
         row(
             "Cluster/SetMemberAddress",
@@ -303,7 +304,6 @@ fn other_calls() -> Vec<Row> {
         row("Access/AddRole", ADMIN, named("new")),
         row("Access/ChangeRole", ADMIN, v1::ChangeRoleRequest { name: named("new"), grant, revoke: Vec::new() }),
         row("Access/RemoveRole", ADMIN, named("new")),
-        row("Access/SetStrictRights", ADMIN, v1::SetStrictRightsRequest { strict: true }),
         row("Access/SetHostRules", ADMIN, ()),
         row(
             "Access/ChangeAccess",

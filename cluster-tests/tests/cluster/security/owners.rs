@@ -149,7 +149,6 @@ async fn check_lost_grant(client: &Client, tenant: &mut User) -> Result<()> {
     tenant.two_phase.commit_prepared(finish("x1")).await?;
     tenant.two_phase.rollback_prepared(finish("y2")).await?;
 
-    ensure!(client.set_strict_rights(false).await.is_err(), "rights are always strict");
     Ok(())
 }
 

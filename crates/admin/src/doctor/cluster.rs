@@ -78,7 +78,7 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
             "run each node on a machine of its own",
         ));
     }
-    findings.extend(of_sites(status, voters));
+    findings.extend(of_sites(status));
 
     let mut margin = of_margin(status, voters);
     for member in &status.members {
@@ -168,29 +168,9 @@ fn of_margin(status: &v1::StatusResponse, voters: usize) -> Option<Finding> {
     })
 }
 
-fn of_sites(status: &v1::StatusResponse, voters: usize) -> Vec<Finding> {
-    if !status.site_losses.is_empty() {
-        let costly = status.site_losses.iter().filter(|loss| !loss.advice.is_empty());
-        return costly
-            .map(|loss| risk(Kind::SiteNeeded, format!("without site {}, {}", loss.site, loss.outcome), &loss.advice))
-            .collect();
-    }
-
-    // The voters can be counted without a rehearsal, which older servers lack.
-    let sites: BTreeSet<String> = status.members.iter().map(|member| member.site.to_ascii_lowercase()).collect();
-    let on_site = |site: &str| {
-        let is_there = |member: &&v1::MemberStatus| member.voter && member.site.eq_ignore_ascii_case(site);
-        status.members.iter().filter(is_there).count()
-    };
-    let largest = sites.iter().filter(|site| !site.is_empty()).max_by_key(|site| on_site(site));
-    let needed = largest.filter(|site| voters > 2 && sites.len() > 1 && 2 * on_site(site) >= voters);
-    Vec::from_iter(needed.map(|site| {
-        risk(
-            Kind::SiteNeeded,
-            format!("{} of {voters} voters are on site {site}, so its failure stops writes", on_site(site)),
-            "distribute the nodes, or add a witness elsewhere, so that no site has half of the voters",
-        )
-    }))
+fn of_sites(status: &v1::StatusResponse) -> impl Iterator<Item = Finding> {
+    let costly = status.site_losses.iter().filter(|loss| !loss.advice.is_empty());
+    costly.map(|loss| risk(Kind::SiteNeeded, format!("without site {}, {}", loss.site, loss.outcome), &loss.advice))
 }
 
 /// The handicaps of a member, or else a state in which it does not do its work.

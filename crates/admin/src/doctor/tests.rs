@@ -49,12 +49,6 @@ fn each_problem_is_found_and_a_healthy_cluster_has_none() {
     let one_host =
         |status: &mut v1::StatusResponse| status.members = vec![member("a", "h"), member("b", "h"), member("c", "h")];
     assert_eq!(found(one_host), "all nodes run on h, so its failure stops all of them");
-    let sites = |status: &mut v1::StatusResponse, sites: [&str; 3]| {
-        status.members.iter_mut().zip(sites).for_each(|(member, site)| site.clone_into(&mut member.site));
-    };
-    assert_eq!(found(|status| sites(status, ["east", "west", "north"])), "");
-    let two_sites = found(|status| sites(status, ["east", "west", "west"]));
-    assert_eq!(two_sites, "2 of 3 voters are on site west, so its failure stops writes");
     assert_eq!(found(|status| status.members[1].state = v1::MemberState::Unreachable.into()), "b is unreachable");
     assert_eq!(found(|status| status.members[1].lag_bytes = 65 << 20), "b is 65 MiB behind the primary");
     for (flush_lsn, expected) in [(65 << 20, ""), (0, "b is 65 MiB behind the primary")] {

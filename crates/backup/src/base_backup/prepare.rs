@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use understudy_rules::access::Access;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::HistoryEntry;
-use understudy_types::{FileError, Generation, Lsn, NodeName, Position, TimelineHistory};
+use understudy_types::{ClusterVersion, FileError, Generation, Lsn, NodeName, Position, TimelineHistory};
 use understudy_wal::Decoder;
 use understudy_wal::segment::{SegmentHeader, parse_segment_file_name};
 
@@ -32,6 +32,7 @@ pub struct BackupDetails {
     /// From the cluster state.
     pub history: Vec<HistoryEntry>,
     pub generation: Generation,
+    pub cluster_version: ClusterVersion,
     /// The data of this node is suspect.
     pub is_suspect: bool,
     pub settings: Settings,
@@ -102,6 +103,7 @@ impl PreparedBackup {
             settings: details.settings,
             access_revision: details.access.enabled.then_some(details.access.revision),
             generation: details.generation,
+            cluster_version: details.cluster_version,
             is_suspect: details.is_suspect,
             files,
             wal_prefix,

@@ -61,6 +61,7 @@ fn prepared(dir: &Path, number: u32, contents: &[&str]) -> PreparedBackup {
         access_revision: None,
         format_version: BackupManifest::FORMAT_VERSION,
         generation: Default::default(),
+        cluster_version: Default::default(),
         is_suspect: false,
         id: super::prepare::backup_id(started_us),
         label: String::new(),

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use understudy_rules::members::sources::SuspectBackups;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::HistoryEntry;
-use understudy_types::{Generation, NodeName, Position, SegmentSize, SystemId};
+use understudy_types::{ClusterVersion, Generation, NodeName, Position, SegmentSize, SystemId};
 
 use super::checks::Fingerprint;
 use super::error::RepositoryError;
@@ -55,6 +55,9 @@ pub struct BackupManifest {
     /// Of the cluster state when the backup began; zero if an earlier release has made it.
     #[serde(default)]
     pub generation: Generation,
+    /// The first version if a release before 0.8.0 has made the backup.
+    #[serde(default)]
+    pub cluster_version: ClusterVersion,
     /// Its member may have had wrong data. [`Repository::backups`] also sets this if a later verification has found so.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "doubted")]

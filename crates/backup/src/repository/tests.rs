@@ -83,6 +83,7 @@ fn manifest(id: &str) -> BackupManifest {
         access_revision: None,
         format_version: BackupManifest::FORMAT_VERSION,
         generation: Default::default(),
+        cluster_version: Default::default(),
         is_suspect: false,
         id: id.to_owned(),
         label: "a \"label\",\n  \"sha256\": \"".to_owned(),

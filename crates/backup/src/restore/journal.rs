@@ -101,6 +101,7 @@ impl Journal {
             last_time_us: backup.last_commit_us,
             history: plan.history.clone(),
             settings: new_cluster::settings(&backup.settings, false),
+            version: backup.cluster_version,
             old_archive_command: backup.settings.archive_command.clone(),
             reason: String::new(),
             access,

@@ -49,6 +49,7 @@ impl Fixture {
             access: Default::default(),
             predecessor: None,
             slots_need: None,
+            version: Default::default(),
             rewind: None,
         };
         old.put_history(&data.history).await.unwrap();

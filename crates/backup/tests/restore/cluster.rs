@@ -322,6 +322,7 @@ impl Cluster {
         let manifest = BackupManifest {
             format_version: BackupManifest::FORMAT_VERSION,
             generation: Default::default(),
+            cluster_version: Default::default(),
             is_suspect: false,
             id: id.clone(),
             label: String::new(),

@@ -173,6 +173,7 @@ mod tests {
             former_members: Default::default(),
             predecessor: None,
             slots_need: None,
+            version: Default::default(),
             rewind: None,
             system_id: SystemId::new(8),
             old_system_id: SystemId::new(7),

@@ -23,6 +23,7 @@ use self::archive::{archive_line, archiver_line, backup_lines, restore_line};
 use self::args::StatusArgs;
 use self::members::{binaries, members};
 use super::reach::{unreached_text, with_waits};
+use super::upgrade::version_line;
 use crate::data::usage::totals_line;
 use crate::exit::Exit;
 use crate::output::{Printer, Report, bytes_text, fields, millis_text, one_line, or_dash, value_or_dash};
@@ -320,22 +321,6 @@ fn security_lines(status: &v1::StatusResponse) -> impl Iterator<Item = (&'static
     let warnings =
         status.security_warnings.iter().map(|warning| ("warning", format!("{warning}; see docs/operate/security.md")));
     is_known.then(|| ("access", access.to_owned())).into_iter().chain(warnings)
-}
-
-/// Why the cluster does not use the newest formats yet; `None` if it does.
-fn version_line(status: &v1::StatusResponse) -> Option<String> {
-    let newest = status.members.iter().map(|member| member.newest_version).fold(status.newest_version, u32::max);
-    // Zero: the answering node does not know cluster versions.
-    if status.system_id.is_empty() || status.cluster_version == 0 || status.cluster_version >= newest {
-        return None;
-    }
-    let is_missing = |member: &&v1::MemberStatus| member.newest_version < newest || !is_heard(member);
-    let missing: Vec<&str> = status.members.iter().filter(is_missing).map(|member| member.name.as_str()).collect();
-    let missing = if missing.is_empty() { "none".to_owned() } else { missing.join(", ") };
-    Some(format!(
-        "{}; rises to {newest} when every member runs the new binary, missing: {missing}",
-        status.cluster_version
-    ))
 }
 
 fn tolerance_line(status: &v1::StatusResponse) -> String {

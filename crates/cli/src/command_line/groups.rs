@@ -5,7 +5,7 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 10] = [
     ("Read and write", &["get", "put", "delete", "scan", "incr", "txn", "watch"]),
     ("Coordinate", &["lease", "lock", "prepare", "prepared"]),
-    ("Run servers", &["server", "demo", "config", "apply", "members", "restart", "stop"]),
+    ("Run servers", &["server", "demo", "config", "apply", "members", "restart", "finish-upgrade", "stop"]),
     ("Inspect", &["status", "doctor", "usage", "activity", "verify", "replication", "sync", "ping", "debug"]),
     ("Fail over", &["switchover", "failover", "pause", "resume", "why", "events", "history"]),
     ("Undo and restore", &["changes", "undo", "backup", "restore-point", "restore", "recover", "wal"]),

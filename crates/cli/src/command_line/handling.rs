@@ -76,11 +76,7 @@ impl Handling {
             },
 
             Command::Access(
-                AccessCommand::Show
-                | AccessCommand::Enable
-                | AccessCommand::Disable
-                | AccessCommand::Strict
-                | AccessCommand::SetHosts { .. },
+                AccessCommand::Show | AccessCommand::Enable | AccessCommand::Disable | AccessCommand::SetHosts { .. },
             )
             | Command::Activity(_)
             | Command::Backup(BackupCommand::Create(_))
@@ -97,6 +93,7 @@ impl Handling {
             | Command::Doctor
             | Command::Events { .. }
             | Command::Failover(_)
+            | Command::FinishUpgrade
             | Command::Get(_)
             | Command::History
             | Command::Import(_)

@@ -45,10 +45,6 @@ pub async fn run(global: &Global, command: AccessCommand) -> anyhow::Result<Repo
             let done = connect::client(global).await?.enable_access(false).await?;
             Ok(changed("access control is off: everybody who can connect may do everything", &done))
         }
-        AccessCommand::Strict => {
-            let done = connect::client(global).await?.set_strict_rights(true).await?;
-            Ok(changed("rights are strict", &done))
-        }
         AccessCommand::Regain(args) => crate::security::regain::run(global, args).await,
         AccessCommand::SetHosts { file } => {
             let client = connect::client(global).await?;

@@ -137,13 +137,6 @@ impl Client {
         self.ask(plan, request, async |link, request| access(link).enable_access(request).await).await
     }
 
-    /// Turns strict rights on or off in a cluster of 0.6.0. Later releases always have them, and refuse `false`.
-    pub async fn set_strict_rights(&self, strict: bool) -> Result<AccessChanged, ClientError> {
-        let request = v1::SetStrictRightsRequest { strict };
-        let plan = self.plan_for_access_change();
-        self.ask(plan, request, async |link, request| access(link).set_strict_rights(request).await).await
-    }
-
     pub async fn add_user(&self, request: v1::AddUserRequest) -> Result<AccessChanged, ClientError> {
         let plan = self.plan_for_access_change().with_password(!request.password.is_empty());
         self.ask(plan, request, async |link, request| access(link).add_user(request).await).await

@@ -165,6 +165,16 @@ impl Client {
         Ok(answer.voters)
     }
 
+    /// Raises the cluster version now. No member can go back to the release before afterwards.
+    ///
+    /// # Errors
+    /// [`ClientError::Invalid`] when a member is down, or runs an old binary.
+    pub async fn finish_upgrade(&self) -> Result<v1::FinishUpgradeResponse, ClientError> {
+        let request = v1::FinishUpgradeRequest {};
+        let plan = Plan::any_of(self.nodes().addresses());
+        self.ask(plan, request, async |link, request| MembersClient::new(link).finish_upgrade(request).await).await
+    }
+
     /// Tells the cluster that a stopped member will start again at another peer address, `host:port`.
     ///
     /// # Errors

@@ -160,7 +160,7 @@ impl Client {
         let began = Instant::now();
         let before = self.preferred_status().await?;
         let server = member(&before, name).ok_or_else(|| RestartError::NoMember { name: name.to_owned() })?;
-        self.check_would_return(&before, server).await?;
+        check_release(server)?;
         self.stop(name, v1::StopRequest { restart: true, ..v1::StopRequest::default() }).await?;
 
         let ordered = Instant::now();
@@ -188,9 +188,7 @@ impl Client {
     /// [`RestartError::Status`] when the members cannot be listed, [`RestartError::Unhealthy`] when one of them would not return.
     pub async fn rolling_restart(&self, timeout: Option<Duration>) -> Result<RollingRestart, RestartError> {
         let status = self.preferred_status().await?;
-        for member in &status.members {
-            self.check_would_return(&status, member).await?;
-        }
+        status.members.iter().try_for_each(check_release)?;
         Ok(RollingRestart { client: self.clone(), names: in_order(&status), timeout })
     }
 
@@ -202,48 +200,6 @@ impl Client {
         preferred_of(self.census().await)
     }
 
-    /// A server of 0.6.0 would restart as the new binary, but with its old flags and variables, and refuses a new key in its file.
-    /// Later servers check for themselves whether they would start.
-    async fn check_would_return(
-        &self,
-        status: &v1::StatusResponse,
-        member: &v1::MemberStatus,
-    ) -> Result<(), RestartError> {
-        let name = &member.name;
-        if member.newest_version != 0 {
-            let release = ClusterVersion::new(member.newest_version).check_peer(|| name.clone());
-            release.map_err(|old| RestartError::Unhealthy { why: old.to_string() })?;
-        }
-        let Some(ports) = member.security.as_ref().filter(|_| member.binary_version.starts_with("0.6.")) else {
-            return Ok(());
-        };
-
-        let takes_plain_peers = ports.tls_mode() != v1::TlsMode::Require;
-        let consent = if status.access_enabled {
-            (takes_plain_peers && status.members.len() > 1 && !ports.allow_open_peer_port)
-                .then_some("allow_open_peer_port")
-        } else {
-            (ports.client_port_exposed || ports.peer_port_open || self.has_initial_admin(name).await?)
-                .then_some("allow_open")
-        };
-
-        let Some(setting) = consent else { return Ok(()) };
-        let why = format!(
-            "{name} would not work as 0.7.0 without {setting} = true; set that, and restart each server with its supervisor, as the \
-             changelog says"
-        );
-        Err(RestartError::Unhealthy { why })
-    }
-
-    /// `false` for a server that does not answer, and so takes no order to restart either.
-    async fn has_initial_admin(&self, name: &str) -> Result<bool, ClientError> {
-        let answers = self.census().await.answers;
-        let own = answers.iter().find(|node| node.answer.as_ref().is_ok_and(|status| status.answered_by == name));
-        let Some(own) = own else { return Ok(false) };
-        let settings = self.show_settings_at(&own.address).await?.settings;
-        Ok(settings.iter().any(|setting| setting.name == "initial_admin" && !setting.value.is_empty()))
-    }
-
     /// Another member may have failed since the last restart, or may only need a moment.
     async fn wait_until_healthy(&self, timeout: Duration) -> Result<(), RestartError> {
         self.wait_for_status(timeout, |census| {
@@ -252,6 +208,15 @@ impl Client {
         })
         .await
     }
+}
+
+/// A server of an old release would restart as the new binary, which then ends beside the other old servers.
+fn check_release(member: &v1::MemberStatus) -> Result<(), RestartError> {
+    if member.newest_version == 0 {
+        return Ok(());
+    }
+    let release = ClusterVersion::new(member.newest_version).check_peer(|| member.name.clone());
+    release.map_err(|old| RestartError::Unhealthy { why: old.to_string() })
 }
 
 fn preferred_of(census: Census) -> Result<v1::StatusResponse, StatusError> {

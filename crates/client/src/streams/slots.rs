@@ -42,15 +42,8 @@ impl Client {
         self.change(attempts(request, |link, request| async move { service(link).advance_slot(request).await })).await
     }
 
-    /// A server of 0.6.0 does not know the call, and frees the slot when it notices the end of the stream.
-    async fn release_slot(&self, request: v1::ReleaseSlotRequest) -> Result<(), CallError> {
-        let release = |link, request| async move {
-            match service(link).release_slot(request).await {
-                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(v1::ReleaseSlotResponse {}.into()),
-                released => released,
-            }
-        };
-        self.query(attempts(request, release)).await.map(drop)
+    async fn release_slot(&self, request: v1::ReleaseSlotRequest) -> Result<v1::ReleaseSlotResponse, CallError> {
+        self.query(attempts(request, |link, request| async move { service(link).release_slot(request).await })).await
     }
 
     /// Reads one page of the keys of a logical slot.

@@ -75,7 +75,7 @@ impl Client {
     }
 }
 
-/// Makes the attempts of a call that servers know from cluster version 8 on. Each one passes a copy of `request` to `call`.
+/// Makes the attempts of a call. Each one passes a copy of `request` to `call`.
 pub(crate) fn attempts<R, T, F>(
     request: R,
     call: fn(Link, Request<R>) -> F,

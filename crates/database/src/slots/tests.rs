@@ -8,7 +8,7 @@ use futures::{FutureExt, StreamExt};
 use tokio::task::JoinHandle;
 use understudy_rules::access::{self, Access, Credentials, RateLimits};
 use understudy_rules::retention::WalStatus;
-use understudy_types::{ClusterVersion, Lsn, SegmentSize, WatchReceiverExt};
+use understudy_types::{Lsn, SegmentSize, WatchReceiverExt};
 
 use super::*;
 use crate::reads::fixture::Node;
@@ -74,7 +74,6 @@ impl Rig {
     }
 
     async fn of(node: Node) -> Self {
-        node.change_cluster(|cluster| cluster.version = ClusterVersion::NEWEST);
         node.claim(TimelineId::FIRST).await;
         node.make_safe().await;
         Self { database: Arc::new(node.database()), safe: follow_flushes(&node.engine), node }

@@ -179,6 +179,7 @@ impl Agent {
         NodeReport {
             incarnation: self.node.me.incarnation,
             newest_version: ClusterVersion::NEWEST,
+            trial_left_ms: self.node.trial.left_ms(),
             role: self.node_role(),
             timeline: self.role.timeline(),
             generation: self.cluster.generation,

@@ -296,6 +296,8 @@ pub struct InitialState {
     pub origin: Option<Box<Origin>>,
     /// Set if this node has an initial admin.
     pub initial_users: Option<Box<Access>>,
+    /// A cluster that is made from data keeps the version of that data, and with it the way back to the release before.
+    pub version_max: ClusterVersion,
 }
 
 /// Waits until the cluster has its system id. On the Raft leader, writes the first command, which sets it, after all
@@ -344,7 +346,7 @@ async fn first_command(
     let answers = ask_all(dialer, initial_cluster).await;
     let mut members = BTreeMap::new();
     let mut segment_size = None;
-    let mut version = ClusterVersion::NEWEST;
+    let mut version = founding.version_max;
     for (name, address) in initial_cluster {
         let answer = answers.get(name)?.as_ref()?;
         segment_size = Some(answer.segment_size);
@@ -383,7 +385,7 @@ async fn first_command(
         return None;
     }
 
-    let InitialState { system_id, settings, origin, initial_users: access } = founding.clone();
+    let InitialState { system_id, settings, origin, initial_users: access, .. } = founding.clone();
     Some(Command::Bootstrap { system_id, members, segment_size: segment_size?, settings, origin, version, access })
 }
 

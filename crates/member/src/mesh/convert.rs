@@ -22,6 +22,7 @@ pub fn report_to_wire(report: &NodeReport) -> internal::NodeReport {
     };
     internal::NodeReport {
         newest_version: report.newest_version.get(),
+        trial_left_ms: report.trial_left_ms,
         role: role.into(),
         timeline: report.timeline.get(),
         generation: report.generation.get(),
@@ -74,6 +75,7 @@ pub fn report_from_wire(heartbeat: &internal::Beat, report: internal::NodeReport
     Ok(NodeReport {
         incarnation: Incarnation::new(heartbeat.incarnation),
         newest_version: ClusterVersion::new(report.newest_version),
+        trial_left_ms: report.trial_left_ms,
         role,
         timeline: TimelineId::new(report.timeline),
         generation: Generation::new(report.generation),

@@ -13,7 +13,10 @@
 //! itself, and the Raft leader makes it a voter ([`understudy_rules::members::membership`]).
 //!
 //! The change is one command in Raft, so a crash leaves nothing half done. A node that is restarted before it knows its
-//! cluster asks again. With [`automatic`], the same request also replaces a lost member.
+//! cluster asks again, and may reach a member that lags and knows nothing of it. Two rules keep such a member from ending the node:
+//! no refusal is final for a node that has a Raft log, and a member refuses an empty node only on a state that Raft has confirmed.
+//!
+//! With [`automatic`], the same request also replaces a lost member.
 
 pub mod automatic;
 mod service;
@@ -86,7 +89,7 @@ async fn ask(node: &NodeHandles, address: &str) -> Result<JoinResponse, Refusal>
             auto_replace: node.config.auto_join.as_ref().is_some_and(|auto| auto.replaces),
         };
         let answer = JoiningClient::new(channel).join(request).await.map_err(|status| {
-            if status.code() == Code::InvalidArgument {
+            if status.code() == Code::InvalidArgument && node.control.is_pristine() {
                 Refusal::Forever(format!("{address}: {}", status.message()))
             } else if status.code() == Code::Unimplemented {
                 Refusal::ForNow(

@@ -1,7 +1,6 @@
 //! The `Mesh` service: accepts the heartbeat streams of other nodes and returns the identity of this node.
 
 use std::pin::Pin;
-use std::sync::Once;
 use std::time::Duration;
 
 use futures::Stream;
@@ -15,7 +14,7 @@ use understudy_api::internal::{Beat, IdentifyRequest, IdentifyResponse, MeshMess
 use understudy_net::member_channel::wrong_node;
 use understudy_net::peer_identity::PeerIdentity;
 use understudy_types::text::KEEP_OLD_DIRECTORY;
-use understudy_types::{NodeId, OldRelease, SystemId, WatchExt, command_for};
+use understudy_types::{NodeId, SystemId, WatchExt, command_for};
 
 use super::exchange::{Exchange, MESSAGES_QUEUED_MAX};
 use super::foreign::{ADDRESS_HEADER, SENDER_HEADER};
@@ -32,15 +31,13 @@ pub type Identify = Box<dyn Fn() -> IdentifyResponse + Send + Sync>;
 pub struct MeshService {
     handles: MeshHandles,
     identify: Identify,
-    /// Logs the first refusal of a member that is too old for this node.
-    warn_of_old_member: Once,
     stop: CancellationToken,
 }
 
 impl MeshService {
     /// Cancelling `stop` ends all streams.
     pub fn new(handles: MeshHandles, identify: Identify, stop: CancellationToken) -> Self {
-        Self { handles, identify, warn_of_old_member: Once::new(), stop }
+        Self { handles, identify, stop }
     }
 }
 
@@ -194,16 +191,8 @@ impl Mesh for MeshService {
 
     async fn identify(&self, request: Request<IdentifyRequest>) -> Result<Response<IdentifyResponse>, Status> {
         let peer_identity = PeerIdentity::of(&request)?;
-        let IdentifyRequest { greeting, knows_non_voters } = request.into_inner();
-
-        // A member adds or substitutes only a node that has answered this call as an empty one.
+        let IdentifyRequest { greeting, .. } = request.into_inner();
         let identity = (self.identify)();
-        if identity.empty && !knows_non_voters {
-            let why = OldRelease { peer: "the caller".to_owned() }.to_string();
-            self.warn_of_old_member.call_once(|| tracing::warn!(why, "refused to be added by a member"));
-            return Err(Status::failed_precondition(why));
-        }
-
         let greeting = greeting.filter(|greeting| peer_identity.check(NodeId::new(greeting.node_id)).is_ok());
         let greeting = greeting.and_then(|greeting| self.handles.peer_filter.answer(&greeting));
         Ok(Response::new(IdentifyResponse { greeting, ..identity }))

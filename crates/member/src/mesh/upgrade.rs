@@ -7,6 +7,7 @@
 //! member runs when it starts, it ends with advice, and the old cluster goes on without it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -74,6 +75,12 @@ pub(crate) async fn raise_to_oldest(node: &NodeHandles) {
         let risen = states.wait_for(|applied| applied.state.version >= ClusterVersion::OLDEST);
         drop(tokio::time::timeout(ATTEMPT_INTERVAL, risen).await);
     }
+}
+
+/// Counts the trial period of this binary while the cluster has an older version than the newest one.
+pub(crate) async fn count_trial(node: Arc<NodeHandles>) {
+    let has_risen = || node.control.state().with(|applied| applied.state.version >= ClusterVersion::NEWEST);
+    node.stop.run_until_cancelled(Arc::clone(&node.trial).count(has_risen)).await;
 }
 
 /// The `voters` that do not answer, or that run an old release.

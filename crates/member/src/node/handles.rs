@@ -18,6 +18,7 @@ use understudy_types::{ClusterVersion, SegmentSize, SystemId, WatchExt};
 
 use super::{NodeConfig, NodeObserver};
 use crate::agent::upstream::Upstream;
+use crate::directory::trial::Trial;
 use crate::directory::vanish::WatchedPaths;
 use crate::lifecycle::last_wal::LeftBehind;
 use crate::machine::Machine;
@@ -43,6 +44,7 @@ pub struct NodeHandles {
     pub upstream: Arc<Upstream>,
     pub seed_sender: Arc<SeedSender>,
     pub checkpoints: Arc<Checkpoints>,
+    pub(crate) trial: Arc<Trial>,
     pub space: watch::Receiver<DiskSpace>,
     pub view: watch::Sender<Arc<NodeView>>,
     pub outgoing: watch::Sender<OutgoingHeartbeat>,

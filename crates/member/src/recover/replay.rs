@@ -74,6 +74,7 @@ impl Survivor {
             last_time_us,
             history,
             settings: new_cluster::settings(self.settings(), is_copy),
+            version: self.state.version,
             old_archive_command: self.settings().archive_command.clone(),
             reason: rewind.reason(end),
             rewind: Some(rewind),

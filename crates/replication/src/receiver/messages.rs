@@ -20,7 +20,6 @@ impl WalReceiver {
             start_lsn: self.own.end,
             damage_epoch: self.config.damage_epoch,
             fetch: self.config.fetch,
-            restores_zeros: true,
         }
     }
 

@@ -39,7 +39,6 @@ fn upstream(switches: &[(u32, u64)], end: u64) -> Upstream {
 
 fn start(timeline: u32, end: u64) -> Start {
     Start {
-        restores_zeros: true,
         system_id: SystemId::new(7),
         wal_format_version: 1,
         segment_size_bytes: MIB,

@@ -54,7 +54,6 @@ impl RawStandby {
 
 fn start(timeline: u32, start_lsn: Lsn) -> internal::Start {
     internal::Start {
-        restores_zeros: true,
         system_id: SYSTEM.get(),
         wal_format_version: FORMAT.version,
         segment_size: SIZE.get(),
@@ -64,6 +63,7 @@ fn start(timeline: u32, start_lsn: Lsn) -> internal::Start {
         start_lsn: start_lsn.get(),
         damage_epoch: 0,
         fetch: None,
+        restores_zeros: true,
     }
 }
 

@@ -14,7 +14,7 @@
 //! | no timeline yet | BeginElection 1, when reports of a majority of voters arrive |
 //! | no election, the primary has failed ([`Suspicion`]) | BeginElection |
 //! | the same, but automatic failover is off | nothing; a restarted primary is promoted again |
-//! | no election, the primary is healthy, every member supports a newer cluster version | RaiseVersion |
+//! | no election, the primary is healthy, the trial of an [upgrade] is over | RaiseVersion |
 //! | no election, the primary is healthy | nothing, or transfer Raft leadership |
 //! | an election, but a reachable node has not sealed yet | nothing for [`GRACE_MS`] |
 //! | the same for a non-voter | the same only if it has WAL that no voter has |
@@ -27,7 +27,6 @@
 mod leadership;
 mod replace;
 mod suspect;
-mod version;
 
 use understudy_types::{NodeId, TimelineId};
 
@@ -40,6 +39,7 @@ use crate::health::assess::Assessment;
 use crate::health::observation::{FetchOrder, PassedOver};
 use crate::state::command::Command;
 use crate::state::{ClusterState, Member, majority};
+use crate::upgrade;
 
 /// How long an election waits for reachable nodes that have not sealed yet, in milliseconds since the leader saw the
 /// election. If all nodes have sealed, the best candidate is available and the new sync list is as long as possible,
@@ -94,7 +94,7 @@ pub fn plan(state: &ClusterState, nodes: &Assessment, leading_ms: u64, unix_time
 
     // The primary is not suspected, so only housekeeping is left.
     Plan {
-        command: version::raise_version(state, nodes),
+        command: upgrade::finish_when_due(state, nodes),
         transfer_leadership_to: leadership::better_leader(state, nodes, leading_ms),
         ..Plan::default()
     }

@@ -344,10 +344,9 @@ impl Assessment {
         }
 
         // A relay cannot pass on a record that it is still receiving. So a relay is not at fault if it has no more WAL
-        // than `node`, does not starve itself, and reports `received_bytes`, which older releases do not.
+        // than `node`, and does not starve itself.
         let wal_end = |node| self.of(node).map(|health| health.report.wal.end.lsn);
-        let reports_progress = self.of(relay).is_some_and(|health| health.report.wal.received_bytes.is_some());
-        wal_end(relay) > wal_end(node) || self.starves(relay) || !reports_progress
+        wal_end(relay) > wal_end(node) || self.starves(relay)
     }
 
     /// Whether the node's own state explains why it acknowledges no commits: it takes no WAL, or is catching up.

@@ -67,6 +67,8 @@ pub struct NodeReport {
     pub incarnation: Incarnation,
     /// The newest cluster version that the node's program supports.
     pub newest_version: ClusterVersion,
+    /// How much longer the node runs this binary before the cluster may rise to that version ([`crate::upgrade`]).
+    pub trial_left_ms: u64,
     pub role: NodeRole,
     /// The timeline that a primary opened, or that a standby follows; zero for none.
     pub timeline: TimelineId,
@@ -170,8 +172,7 @@ pub struct WalReport {
     pub scans_from: Option<Lsn>,
     /// On the timeline of `end`. Only a primary in mode `async` reports any.
     pub padding: RecentPadding,
-    /// Rises while WAL arrives, also within a record, and may begin again at zero. `None` while the data is not open, and from
-    /// older releases.
+    /// Rises while WAL arrives, also within a record, and may begin again at zero. `None` while the data is not open.
     pub received_bytes: Option<u64>,
 }
 

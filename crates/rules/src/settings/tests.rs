@@ -42,7 +42,7 @@ fn the_table_has_each_setting_once_with_a_description() {
 
 #[test]
 fn only_the_settings_of_the_oldest_supported_version_need_no_feature() {
-    // Nodes of 0.6.0 reject other settings. If they rejected a change that newer nodes apply, the cluster states would differ.
+    // Nodes of the last release reject other settings. If they rejected a change that newer nodes apply, the cluster states would differ.
     let oldest = SETTINGS.iter().filter(|setting| setting.feature.is_none()).count();
     assert_eq!(oldest, 41, "a new setting needs a feature");
 }

@@ -388,6 +388,11 @@ server_settings! {
         |text| optional(text, switch),
         |allows| allows.map_or_else(String::new, |allows| allows.to_string());
 
+    /// How long this server runs a new release before the cluster version may rise, which ends the way back; the longest time
+    /// among the members counts
+    finish_upgrade_after: u64 = "7d", Text, "a duration, such as 30d; 0 means at once",
+        |text| settings::parse_ms(text).ok_or(None), |ms| settings::format_ms(*ms);
+
     /// Commits never wait for this node
     no_sync: bool = "false", Switch, "true or false",
         switch, ToString::to_string;

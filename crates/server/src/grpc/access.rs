@@ -137,11 +137,6 @@ impl v1::access_server::Access for AccessService {
         self.change(request, |request| Ok(Change::Enable(request.enabled))).await
     }
 
-    async fn set_strict_rights(&self, request: Request<v1::SetStrictRightsRequest>) -> Changed {
-        let refusal = || RpcError::invalid_argument("rights are always strict; grant the role what it needs");
-        self.change(request, |request| request.strict.then_some(Change::Strict(true)).ok_or_else(refusal)).await
-    }
-
     async fn add_user(&self, request: Request<v1::AddUserRequest>) -> Changed {
         let (caller, request) = (caller(&request)?, request.into_inner());
         let v1::RateLimits { requests_per_second, bytes_per_second } = request.limits.unwrap_or_default();

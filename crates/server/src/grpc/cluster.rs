@@ -171,6 +171,13 @@ impl v1::members_server::Members for ClusterService {
     async fn set_vote(&self, request: Request<v1::SetVoteRequest>) -> Result<Response<v1::SetVoteResponse>, Status> {
         Ok(Response::new(self.admin.set_vote(&caller(&request)?, request.into_inner()).await?))
     }
+
+    async fn finish_upgrade(
+        &self,
+        request: Request<v1::FinishUpgradeRequest>,
+    ) -> Result<Response<v1::FinishUpgradeResponse>, Status> {
+        Ok(Response::new(self.admin.finish_upgrade(&caller(&request)?).await?))
+    }
 }
 
 #[understudy_macros::grpc_service]

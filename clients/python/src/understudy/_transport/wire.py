@@ -40,10 +40,6 @@ class NoAnswer(errors.Unavailable):
     """The connection or the deadline ended an attempt, or the reason of the node is unknown to this client."""
 
 
-class Unimplemented(errors.Refused):
-    """The node does not know the method."""
-
-
 class Unconfirmed(errors.OutcomeUnknown, errors.Unavailable):
     """A call that is harmless to repeat may have taken effect."""
 
@@ -84,7 +80,7 @@ def _error(address: str, code: StatusCode, details: str, info: Any) -> errors.Er
 
     message = f"{address}: {details}"
     if code == StatusCode.UNIMPLEMENTED:
-        return Unimplemented(f"{address} does not know the call; update it, or give the address of its --listen")
+        return errors.Refused(f"{address} does not know the call; update it, or give the address of its --listen")
     if code in _FINAL_CODES:
         return errors.Refused(message, info.reason, info.metadata)
     if any(cause in message for cause in _TLS_CAUSES):

@@ -42,11 +42,13 @@ mod features;
 mod replay;
 mod rise;
 mod sites;
+mod trial;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, WAIT_MAX};
 use cluster_tests::view::View;
 use serde_json::Value;
+use understudy_types::ClusterVersion;
 
 use super::fixture::{Fixture, REPOSITORY};
 use crate::backup::recovery::understudy;
@@ -98,8 +100,9 @@ async fn check_cluster(fixture: &Fixture, cluster: &Cluster, verify_interval: &s
     let setting = json_at(cluster, &["config", "show", "max_wal_senders"])?;
     ensure!(setting[0]["value"] == "7", "{setting}");
 
-    let is_newest = |view: &View| view.latest().filter(|it| it.cluster_version == it.newest_version).map(drop);
-    cluster.wait_for("the newest cluster version", WAIT_MAX, is_newest).await?;
+    let finished = json_at(cluster, &["finish-upgrade"])?;
+    ensure!(finished["cluster_version"] == ClusterVersion::NEWEST.get(), "{finished}");
+    ensure!(finished["already_done"] == false, "the way back was closed");
     at(cluster, &["switchover"]).await?;
     at(cluster, &["put", "updated", "1"]).await?;
     crate::storage::verify::check_upgraded(cluster, verify_interval).await

@@ -105,6 +105,7 @@ fn manifest(id: &str) -> BackupManifest {
         history: Vec::new(),
         settings: Settings::default(),
         generation: Default::default(),
+        cluster_version: Default::default(),
         is_suspect: false,
         files: Vec::new(),
         wal_prefix: None,

@@ -33,6 +33,7 @@ fn backup(id: &str, history: &[HistoryEntry], lsn: Lsn) -> BackupManifest {
         access_revision: None,
         format_version: BackupManifest::FORMAT_VERSION,
         generation: Default::default(),
+        cluster_version: Default::default(),
         is_suspect: false,
         id: id.to_owned(),
         label: String::new(),

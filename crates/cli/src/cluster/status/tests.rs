@@ -70,17 +70,23 @@ ccc     127.0.0.1:7403  standby  catchup     3  0/020000A0  0/020000A0  0/010000
 }
 
 #[test]
-fn the_cluster_version_is_shown_while_members_prevent_a_newer_one() {
+fn the_cluster_version_is_shown_with_the_end_of_the_way_back() {
     let mut status = status();
     (status.cluster_version, status.newest_version) = (1, 2);
     for (member, newest_version) in status.members.iter_mut().zip([2, 1, 2]) {
         member.newest_version = newest_version;
     }
     status.members[2].state = MemberState::Unreachable.into();
-    let line = "version   1; rises to 2 when every member runs the new binary, missing: bb, ccc\n";
-    assert!(text(&status, &[], &[]).contains(line), "{}", text(&status, &[], &[]));
+    let line = |status: &v1::StatusResponse| version_line(status).unwrap();
+    let open = "1; members can go back to the release before until it rises to 2";
+    assert_eq!(line(&status), format!("{open}, which needs the new binary on bb, ccc"));
+
+    status.version_rise_time = Some(convert::timestamp_from_millis(86_400_123));
+    let finish = command_for(&status.system_id, "finish-upgrade");
+    assert_eq!(line(&status), format!("{open}, at 1970-01-02T00:00:00Z or with: {finish}"));
+
     status.cluster_version = 2;
-    assert!(!text(&status, &[], &[]).contains("version "));
+    assert!(text(&status, &[], &[]).contains("\nversion   2\n"));
 }
 
 #[test]

@@ -156,9 +156,6 @@ pub enum AccessCommand {
     Enable,
     /// Let everybody do everything again; users, roles and host rules are kept
     Disable,
-    /// Make the rights strict on members of 0.6.0; in later releases they always are
-    #[command(hide = true)]
-    Strict,
     /// Replace all host rules, which say who may connect from where, and with which proof
     SetHosts {
         /// One rule a line, TYPE WHO ADDRESS METHOD; - is standard input; a file without a rule restores the default rules

@@ -102,7 +102,8 @@ impl Consumer {
         }
 
         drop(self.messages);
-        self.client.release_slot(v1::ReleaseSlotRequest { name: self.name, consumer: self.start.consumer }).await
+        let request = v1::ReleaseSlotRequest { name: self.name, consumer: self.start.consumer };
+        self.client.release_slot(request).await.map(drop)
     }
 
     fn advance_request(&self) -> v1::AdvanceSlotRequest {

@@ -96,6 +96,7 @@ pub fn all() -> Vec<Call> {
         replace_member: client.replace_member("n0", None);
         admit_member: client.admit_member("n3");
         set_vote: client.set_vote("n0", true);
+        finish_upgrade: client.finish_upgrade();
         set_member_address: client.set_member_address("n0", "n0:7500");
         schedule_switchover: client.schedule_switchover(None, None);
         failover: client.failover(None, false);
@@ -138,7 +139,6 @@ pub fn all() -> Vec<Call> {
         show_access_at: client.show_access_at(n2);
         has_password_at: client.has_password_at(n2, "ann", "secret");
         enable_access: client.enable_access(true);
-        set_strict_rights: client.set_strict_rights(true);
         add_user: client.add_user(empty());
         remove_user: client.remove_user("ann");
         set_password: client.set_password("ann", "secret");

@@ -53,7 +53,7 @@ impl leases_server::Leases for Node {
         &self,
         _: Request<v1::KeepAliveManyRequest>,
     ) -> Result<Response<v1::KeepAliveManyResponse>, Status> {
-        Err(Status::unimplemented("as in 0.6.0"))
+        Err(Status::unimplemented("this client renews each lease with its own call"))
     }
 
     async fn grant(&self, request: Request<v1::GrantLeaseRequest>) -> Result<Response<v1::GrantLeaseResponse>, Status> {

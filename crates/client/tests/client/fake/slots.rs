@@ -50,7 +50,7 @@ impl slots_server::Slots for Node {
         &self,
         _: Request<v1::ReleaseSlotRequest>,
     ) -> Result<Response<v1::ReleaseSlotResponse>, Status> {
-        Err(Status::unimplemented("as in 0.6.0"))
+        Ok(Response::new(v1::ReleaseSlotResponse {}))
     }
 
     type ConsumeStream = BoxStream<'static, Result<v1::ConsumeResponse, Status>>;

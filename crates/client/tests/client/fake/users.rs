@@ -105,6 +105,5 @@ access! {
     remove_role(RemoveRoleRequest) -> AccessChanged;
     change_role(ChangeRoleRequest) -> AccessChanged;
     change_access(ChangeAccessRequest) -> AccessChanged;
-    set_strict_rights(SetStrictRightsRequest) -> AccessChanged;
     set_host_rules(SetHostRulesRequest) -> AccessChanged;
 }

@@ -27,7 +27,7 @@ async fn transact(tx: &mut Transaction) -> Result<TransactOptions, ClientError> 
 }
 
 fn keys_from_tuples() -> Result<(String, i64), tuples::PackError> {
-    let _: Scan = tuples::range(&("order",));
+    let _range: Scan = tuples::range(&("order",));
     let key: Bytes = tuples::pack(&("order", 17));
     tuples::unpack(&key)
 }

@@ -37,7 +37,6 @@ async fn diagnosis(client: &Client) -> Result<(), ClientError> {
 async fn operations(client: &Client) -> Result<(), ClientError> {
     let _: v1::PromoteResponse = client.promote_with(v1::PromoteRequest::default()).await?;
     let _: v1::ReseedResponse = client.reseed_member(v1::ReseedRequest::default()).await?;
-    let _: v1::AccessChanged = client.set_strict_rights(true).await?;
     let _: bool = client.end_connection("a", "127.0.0.1:1").await?;
     client.admit_member("a").await
 }

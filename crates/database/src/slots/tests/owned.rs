@@ -69,15 +69,11 @@ async fn a_consumer_gets_nothing_after_its_grant_is_gone() {
 }
 
 #[tokio::test]
-async fn owned_slots_leave_half_of_the_places_and_need_their_cluster_version() {
+async fn owned_slots_leave_half_of_the_places() {
     let rig = Rig::new().await;
     let (_, [ann, bob]) = with_users(&rig);
     rig.node.change_cluster(|cluster| cluster.settings.max_replication_slots = 2);
     create(&rig, &ann, "first", logical("a")).await.unwrap();
     assert_eq!(reason(create(&rig, &bob, "second", logical("a")).await), Reason::LimitExceeded);
     rig.create("subscription", logical("")).await;
-
-    rig.node.change_cluster(|cluster| cluster.version = ClusterVersion::new(12));
-    let refusal = create(&rig, &ann, "third", logical("a")).await.unwrap_err();
-    assert!(refusal.message.contains("13"), "{refusal}");
 }

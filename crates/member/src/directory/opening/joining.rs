@@ -6,7 +6,7 @@ use std::time::Duration;
 use understudy_backup::new_cluster::NewCluster;
 use understudy_rules::state::command::Origin;
 use understudy_rules::state::{ClusterState, MemberKind};
-use understudy_types::{SegmentSize, SystemId, WatchExt, command_for};
+use understudy_types::{ClusterVersion, SegmentSize, SystemId, WatchExt, command_for};
 
 use super::DataOpener;
 use crate::agent::tags;
@@ -50,6 +50,10 @@ impl DataOpener {
         }
         self.wait_for_membership(system_id).await?;
         self.wait_for_address().await?;
+        if node.is_new {
+            // An operator may have added this node to a cluster whose addresses it did not know.
+            upgrade::check_at_start(node).await?;
+        }
         upgrade::raise_to_oldest(node).await;
         let config = &node.config;
         let member = node.control.state().with(|applied| applied.state.members.get(&node.me.node_id).cloned());
@@ -63,6 +67,7 @@ impl DataOpener {
         tokio::spawn(
             node.stop_serving.clone().run_until_cancelled_owned(lost_raft_state::keep_peers(Arc::clone(node))),
         );
+        tokio::spawn(upgrade::count_trial(Arc::clone(node)));
         crate::lifecycle::spawn(node);
         tokio::spawn(regain::serve(Arc::clone(node)));
         if config.kind.has_data() {
@@ -134,6 +139,7 @@ impl DataOpener {
                 access,
                 predecessor,
                 rewind,
+                version,
                 ..
             }) => {
                 let origin = Origin {
@@ -144,11 +150,13 @@ impl DataOpener {
                     predecessor,
                     rewind,
                 };
-                InitialState { system_id, settings, origin: Some(Box::new(origin)), initial_users }
+                let version_max = version.max(ClusterVersion::OLDEST);
+                InitialState { system_id, settings, origin: Some(Box::new(origin)), initial_users, version_max }
             }
             None => {
                 let system_id = SystemId::new(random_u64()?);
-                InitialState { system_id, settings: self.node.config.settings.clone(), origin: None, initial_users }
+                let settings = self.node.config.settings.clone();
+                InitialState { system_id, settings, origin: None, initial_users, version_max: ClusterVersion::NEWEST }
             }
         })
     }

@@ -91,6 +91,7 @@ async fn restored_data_gets_an_identity_and_is_restored_data_until_its_cluster_e
         former_members: Default::default(),
         predecessor: None,
         slots_need: None,
+        version: Default::default(),
         system_id: SystemId::new(8),
         old_system_id: SystemId::new(7),
         segment_size: SegmentSize::MIN,

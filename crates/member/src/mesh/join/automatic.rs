@@ -148,19 +148,18 @@ async fn ask_until_readmitted(node: &NodeHandles, former_peers: &[String]) -> Re
         }
 
         let answer = ask_all(node, &known_addresses(node, former_peers)).await;
-        let is_empty = node.control.is_pristine();
         let why = match answer {
             Ok(answer) => match Proof::by_readmission(&answer) {
                 Some(proof) => return Ok(proof),
                 None => describe_added(&answer),
             },
-            Err(Refusal::Forever(why)) if is_empty => return Err(NodeError::CannotJoin { why }),
+            Err(Refusal::Forever(why)) => return Err(NodeError::CannotJoin { why }),
             Err(Refusal::ForNow(why)) if why.is_empty() => "no other member is known yet".to_owned(),
-            Err(Refusal::ForNow(why) | Refusal::Forever(why)) => why,
+            Err(Refusal::ForNow(why)) => why,
         };
 
         // Once the node has a Raft log, the agent describes it in `status`.
-        if is_empty {
+        if node.control.is_pristine() {
             node.report_waiting_to_join(why);
         } else if why != logged {
             tracing::info!(reason = %why, "waiting to become a member");

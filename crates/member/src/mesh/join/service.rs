@@ -88,9 +88,15 @@ impl JoinService {
             if is_member(&state, node)? {
                 return Ok(());
             }
+            state.version.check(Feature::Changes).map_err(|error| Status::failed_precondition(error.to_string()))?;
+            let checked = check_identity(&state, identity);
+            if checked.is_err() && identity.empty {
+                self.confirm_current(&state).await?;
+            }
+
             let applicant = Applicant {
                 node,
-                name: check_identity(&state, identity)?,
+                name: checked?,
                 address: address.to_owned(),
                 kind: kind_of(identity),
                 tags: tags_of(identity),
@@ -114,6 +120,17 @@ impl JoinService {
             }
         }
         Err(Status::unavailable("the cluster state changes too often; try again"))
+    }
+
+    /// Fails unless `state` is the newest one. Raft rejects a rise to the present version in any case, and its reason tells that.
+    async fn confirm_current(&self, state: &ClusterState) -> Result<(), Status> {
+        let probe = Command::RaiseVersion { generation: state.generation, version: state.version };
+        let why = match self.node.control.propose(probe).await {
+            Ok(Outcome::Rejected { reason: Rejection::VersionNotHigher { .. } }) => return Ok(()),
+            Ok(Outcome::Rejected { .. } | Outcome::Applied { .. }) => "it has just changed".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        Err(Status::unavailable(format!("{} may not know the latest cluster state: {why}", self.node.config.name)))
     }
 
     fn plan(&self, state: &ClusterState, applicant: &Applicant) -> Result<Command, Status> {
@@ -162,9 +179,8 @@ fn check_certified(state: &ClusterState, certified: &MemberNames, name: &str, ad
     Ok(())
 }
 
-/// Returns the name of the new node.
+/// Returns the name of the new node. An error ends that node if it is empty.
 fn check_identity(state: &ClusterState, identity: &IdentifyResponse) -> Result<NodeName, Status> {
-    state.version.check(Feature::Changes).map_err(|error| Status::failed_precondition(error.to_string()))?;
     let newest = ClusterVersion::new(identity.newest_version);
     if newest < state.version {
         return Err(Status::invalid_argument(format!(
@@ -177,7 +193,8 @@ fn check_identity(state: &ClusterState, identity: &IdentifyResponse) -> Result<N
         .map_err(|unprotected| Status::invalid_argument(format!("on the new node: {unprotected}")))?;
     if !identity.empty {
         return Err(Status::invalid_argument(
-            "the data directory of the new node is not empty; keep it, and start the node with another, empty one",
+            "the data directory of the new node is not empty; unless another member has just added the node, keep that directory, \
+             and start the node with another, empty one",
         ));
     }
     identity.name.parse().map_err(|_| Status::invalid_argument(format!("invalid name \"{}\"", shown(&identity.name))))

@@ -11,6 +11,7 @@ use crate::health::assess::assess;
 use crate::health::observation::{NodeObservation, NodeReport, NodeRole, Observations, Seal, StreamState};
 use crate::resources::disk::DiskSpace;
 use crate::state::MemberKind;
+use crate::upgrade::Upgrade;
 
 const NOW_MS: u64 = 100_000;
 
@@ -111,6 +112,26 @@ fn the_version_rises_when_every_member_is_running_and_supports_a_newer_one() {
     let mut done = supports(3, 2)(supports(2, 2)(supports(1, 2)(world())));
     done.state.version = ClusterVersion::new(2);
     assert_eq!(planned(&done), None);
+}
+
+#[test]
+fn the_version_rises_only_when_the_trial_is_over_on_every_member() {
+    let version = ClusterVersion::new(2);
+    let mut upgraded = world();
+    for number in 1..=3 {
+        upgraded = upgraded.report(number, |node| node.newest_version = version);
+    }
+    let pending = |world: &World| upgrade::pending(&world.state, &assess(&world.state, &world.seen, NOW_MS));
+    assert_eq!(pending(&world()), None);
+    assert_eq!(pending(&upgraded), Some(Upgrade::OnTrial { version, left_ms: 0 }));
+
+    let on_trial = upgraded.clone().report(2, |n2| n2.trial_left_ms = 7).report(3, |n3| n3.trial_left_ms = 5);
+    assert_eq!(pending(&on_trial), Some(Upgrade::OnTrial { version, left_ms: 7 }));
+    assert_eq!(on_trial.plan().command, None);
+
+    let going_back = upgraded.report(2, |n2| n2.is_stopping = true);
+    assert_eq!(pending(&going_back), Some(Upgrade::Incomplete { missing: ids(&[2]) }));
+    assert_eq!(going_back.plan().command, None);
 }
 
 // Without automatic failover.

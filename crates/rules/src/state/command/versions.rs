@@ -15,9 +15,6 @@ impl Command {
         }
         present.check(Feature::Changes)?;
 
-        if matches!(self, Self::SetVote { .. } | Self::BeginSwap { .. } | Self::EndSwap { .. }) {
-            return present.check(Feature::MovingVotes);
-        }
         if let Self::Configure { changes, .. } = self {
             let mut features = changes.keys().filter_map(|name| Setting::find(name).ok()?.feature);
             return features.try_for_each(|feature| present.check(feature));
@@ -56,17 +53,5 @@ mod tests {
         assert_eq!(election.check_version(ClusterVersion::OLDEST), Ok(()));
         assert_eq!(rise.check_version(old), Ok(()));
         assert_eq!(moved.check_version(old), Ok(()));
-    }
-
-    #[test]
-    fn votes_move_only_when_no_member_of_0_6_0_is_left() {
-        let generation = Generation::new(1);
-        let node = NodeId::new(2);
-        for command in
-            [Command::SetVote { generation, node, votes: true }, Command::BeginSwap { generation, spare: node }]
-        {
-            assert!(command.check_version(ClusterVersion::OLDEST).is_err());
-            assert_eq!(command.check_version(ClusterVersion::NEWEST), Ok(()));
-        }
     }
 }

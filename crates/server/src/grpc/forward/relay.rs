@@ -22,9 +22,9 @@ use http::{HeaderMap, Request, Response};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Status};
 use tower::Service;
 use understudy_api::error::RpcError;
 use understudy_api::forwarding::{MEMBER_HEADER, NO_FORWARD_HEADER, THE_PRIMARY};
@@ -163,9 +163,6 @@ impl Relay {
 /// member may accept the same call on its own port.
 fn why_turned_away(headers: &HeaderMap) -> Option<String> {
     let status = Status::from_header_map(headers).filter(is_turned_away)?;
-    if status.code() == Code::Unimplemented {
-        return Some("its binary is too old for a relayed call".to_owned());
-    }
     Some(describe(&status))
 }
 
@@ -251,7 +248,6 @@ mod tests {
             status.add_header(&mut headers).unwrap();
             why_turned_away(&headers)
         };
-        assert!(why(Status::unimplemented("")).unwrap().contains("too old"));
         assert_eq!(why(Status::permission_denied("not a member")).unwrap(), "not a member");
         assert_eq!(why(RpcError::refused("a stop", "the cluster needs this node").into()), None);
         assert_eq!(why_turned_away(&HeaderMap::new()), None);

@@ -15,7 +15,7 @@ use super::{entries, scan};
 use crate::compatibility::released::fixture::Fixture;
 use crate::membership::members::at;
 
-const ADVICE: &str = "c runs a release before 0.6.0";
+const ADVICE: &str = "c runs a release before 0.7.0";
 const PEER_ADDRESS_OF_C: &str = "127.0.74.1:9503";
 
 for_releases!(two_of_three_members_open_whole: check_two_of_three, "2710920"..);
@@ -40,7 +40,7 @@ async fn check_two_of_three(commit: &str) -> Result<()> {
     cluster.finish().await
 }
 
-/// Says who it is, as a server of 0.5.0 does.
+/// Says who it is, as a server of 0.6.0 does.
 struct OldServer;
 
 #[tonic::async_trait]
@@ -52,7 +52,7 @@ impl Mesh for OldServer {
     }
 
     async fn identify(&self, _: Request<IdentifyRequest>) -> Result<Response<IdentifyResponse>, Status> {
-        Ok(Response::new(IdentifyResponse { name: "c".to_owned(), newest_version: 11, ..Default::default() }))
+        Ok(Response::new(IdentifyResponse { name: "c".to_owned(), newest_version: 12, ..Default::default() }))
     }
 }
 
@@ -74,13 +74,13 @@ async fn check_ends_with_advice(cluster: &mut Cluster, name: &str) -> Result<()>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_starts_beside_an_old_member_ends_and_leaves_the_version() -> Result<()> {
-    let fixture = Fixture::unpack("0e40274")?;
+    let fixture = Fixture::unpack("279232d")?;
     start_old_server(PEER_ADDRESS_OF_C).await?;
     let mut cluster = fixture.start(&["a", "b"])?;
 
     for name in ["a", "b"] {
         check_ends_with_advice(&mut cluster, name).await?;
-        ensure!(super::replay::replay(cluster.data_dir(name))?.version.get() == 11);
+        ensure!(super::replay::replay(cluster.data_dir(name))?.version.get() == 12);
     }
     Ok(())
 }

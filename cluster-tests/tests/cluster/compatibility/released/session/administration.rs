@@ -104,7 +104,6 @@ async fn control_access(session: &mut Session) -> Result<()> {
     session
         .run(&[
             "access regain --data-dir PRIMARY --user rescue --new-password-file password",
-            "access strict --user admin --password-file password",
             "access disable --user admin --password-file password",
             "user remove shop",
             "role remove shop",

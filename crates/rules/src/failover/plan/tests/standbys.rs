@@ -268,7 +268,7 @@ fn a_relay_is_not_blamed_while_it_receives_a_large_record() {
     let is_blamed = |at: fn(u64) -> World| minute(at).iter().any(|nodes| nodes.starves_behind(id(2), id(3)));
     assert!(!is_blamed(receives));
     assert!(is_blamed(|second| receives(second).report(3, |relay| relay.wal.end.lsn = relay.wal.end.lsn.advance(8))));
-    assert!(is_blamed(|_| behind(Some(0))), "it starves too");
+    assert!(is_blamed(|_| receives(0)), "it starves too");
 }
 
 #[test]
