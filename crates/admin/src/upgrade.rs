@@ -27,9 +27,14 @@ impl Admin {
     }
 }
 
+/// Restored data that belongs to no cluster yet has no upgrade.
+fn pending(view: &NodeView) -> Option<Upgrade> {
+    upgrade::pending(&view.cluster, &view.health).filter(|_| view.recovery.is_none())
+}
+
 /// How long it takes until the version rises automatically; `None` unless every member runs the new binary.
 pub(crate) fn trial_left_ms(view: &NodeView) -> Option<u64> {
-    let Upgrade::OnTrial { left_ms, .. } = upgrade::pending(&view.cluster, &view.health)? else { return None };
+    let Upgrade::OnTrial { left_ms, .. } = pending(view)? else { return None };
     Some(left_ms)
 }
 
@@ -44,7 +49,7 @@ async fn finish(node: &NodeHandles, permit: &Permit) -> Result<v1::FinishUpgrade
         let cluster = &view.cluster;
         permit.check(cluster)?;
 
-        let version = match upgrade::pending(cluster, &view.health) {
+        let version = match pending(&view) {
             Some(Upgrade::OnTrial { version, .. }) => version,
             Some(Upgrade::Incomplete { missing }) => {
                 let names = cluster.names_of(&missing).join(", ");

@@ -396,8 +396,10 @@ async fn a_raised_version_is_on_disk_before_any_entry_that_needs_it() {
         closed.changed().await.expect_err("closed");
         change.is_none()
     };
+    let stale = Command::RaiseVersion { generation: Generation::new(7), version: ClusterVersion::NEWEST };
+    assert!(matches!(cluster.nodes[&node].propose(stale).await, Outcome::Rejected { .. }));
     cluster.stop(node).await;
-    assert!(!is_marked().await);
+    assert!(!is_marked().await, "a rejected rise has closed the way back");
     cluster.restart(node).await;
     cluster.leader().await;
     let raise = Command::RaiseVersion { generation: Generation::new(1), version: ClusterVersion::NEWEST };

@@ -57,7 +57,7 @@ pub(crate) struct Core {
     /// See [`Control::set_fit_to_lead`].
     pub(crate) is_fit_to_lead: watch::Sender<bool>,
     pub(crate) proposals: Semaphore,
-    /// Locked for reading while a command is written here, and for writing during a handover.
+    /// Locked for reading while a command is written here, and for writing during a handover or a rise of the cluster version.
     pub(crate) handover_lock: RwLock<()>,
     /// See [`Control::failure`].
     pub(crate) failure: watch::Sender<Option<Arc<ControlError>>>,

@@ -9,14 +9,14 @@ use openraft::error::{ClientWriteError, ForwardReason, RaftError};
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Status};
 use understudy_api::internal::ProposeRequest;
-use understudy_rules::state::command::{Command, Outcome, Rejection};
+use understudy_rules::state::command::{Command, Outcome, Rejection, apply};
 use understudy_types::{NodeId, WatchExt, unix_ms};
 
 use crate::control::Core;
 use crate::error::ProposeError;
 use crate::leadership::Leadership;
 use crate::timing;
-use crate::wire::{LEADER_KEY, WriteResult, decode, encode};
+use crate::wire::{LEADER_KEY, Metrics, WriteResult, decode, encode};
 
 impl Core {
     /// Runs the command, here or on the leader.
@@ -54,25 +54,50 @@ impl Core {
             let why = "too many commands are waiting; try again later".to_owned();
             return Err(ProposeError::Refused { leader: self.me, why });
         };
-        let unknown = |why: String| ProposeError::Unknown { why };
+        let state = &self.applied.get().state;
+        let is_rise = state.is_bootstrapped() && command.new_version() > Some(state.version);
         let writing = async {
-            let _no_handover = self.handover_lock.read().await;
-            let began = Instant::now();
-            loop {
-                let written = self.raft.client_write(command.clone()).await;
-                if !lacks_lease(&written) || began.elapsed() > self.network.round_trip_max() {
-                    return written;
-                }
-                tokio::time::sleep(timing::LEASE_RETRY_INTERVAL).await;
+            if is_rise {
+                let _alone = self.handover_lock.write().await;
+                self.append_if_accepted(&command).await
+            } else {
+                let _no_handover = self.handover_lock.read().await;
+                self.append(&command).await
             }
         };
-        let written = timeout(timing::PROPOSE_TIMEOUT, writing).await;
-        let written = written.map_err(|_| {
-            unknown(format!(
+        timeout(timing::PROPOSE_TIMEOUT, writing).await.map_err(|_| ProposeError::Unknown {
+            why: format!(
                 "not committed within {:?}; check that a majority of voters is running",
                 timing::PROPOSE_TIMEOUT
-            ))
-        })?;
+            ),
+        })?
+    }
+
+    /// Keeps a command out of the log if it would be rejected. No other command may be written meanwhile.
+    ///
+    /// A node that stores a rise of the cluster version closes its log to older binaries, before it knows whether the rise is applied.
+    async fn append_if_accepted(&self, command: &Command) -> Result<Outcome, ProposeError> {
+        let mut metrics = self.raft.metrics();
+        while !has_applied_all(&metrics.borrow_watched()) {
+            metrics.changed().await.map_err(|_| ProposeError::NoLeader)?;
+        }
+        match apply(&mut self.applied.get().state.clone(), command) {
+            Outcome::Applied { .. } => self.append(command).await,
+            rejected @ Outcome::Rejected { .. } => Ok(rejected),
+        }
+    }
+
+    async fn append(&self, command: &Command) -> Result<Outcome, ProposeError> {
+        let began = Instant::now();
+        let written = loop {
+            let written = self.raft.client_write(command.clone()).await;
+            if !lacks_lease(&written) || began.elapsed() > self.network.round_trip_max() {
+                break written;
+            }
+            tokio::time::sleep(timing::LEASE_RETRY_INTERVAL).await;
+        };
+
+        let unknown = |why: String| ProposeError::Unknown { why };
         match written {
             Ok(response) => Ok(response.data),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
@@ -103,6 +128,10 @@ impl Core {
         decode(&response.outcome)
             .map_err(|error| ProposeError::Unknown { why: format!("cannot parse the answer: {error}") })
     }
+}
+
+fn has_applied_all(metrics: &Metrics) -> bool {
+    metrics.last_applied.map(|log_id| log_id.index) == metrics.last_log_index
 }
 
 /// Whether the command was refused because no majority has answered this leader recently. This happens in the first

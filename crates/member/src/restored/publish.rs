@@ -101,6 +101,7 @@ impl NodeHandles {
             system_id: data.old_system_id,
             members: BTreeMap::from([(self.me.node_id, me)]),
             segment_size: Some(data.segment_size),
+            version: data.version.max(ClusterVersion::OLDEST),
             history: data.history.clone(),
             access: self.view.with(|view| Arc::clone(&view.cluster.access)),
             // There is no commit that could wait for a standby.

@@ -85,8 +85,15 @@ async fn a_cluster_that_is_made_from_old_data_keeps_its_version() -> Result<()> 
     ensure!(version_of(&restored).await? == ClusterVersion::OLDEST);
     restored.finish().await?;
 
-    understudy(&["recover", "--data-dir", &fixture.path("spare"), "--copy", "--yes"]).await?;
-    let recovered = fixture.start(&["spare"])?;
+    // The absent spare holds the version back, while the trial of the sole voter goes on.
+    let old = fixture.start_with(&["sole"], &["--finish-upgrade-after", "1s"])?;
+    let trial = old.data_dir("sole").join(TRIAL);
+    old.wait_for("the trial to end", WAIT_MAX, |_| trial.exists().then_some(())).await?;
+    old.finish().await?;
+
+    understudy(&["recover", "--data-dir", &fixture.path("sole"), "--copy", "--yes"]).await?;
+    ensure!(!trial.exists(), "the new cluster would continue the trial of the old one");
+    let recovered = fixture.start(&["sole"])?;
     ensure!(version_of(&recovered).await? == ClusterVersion::OLDEST);
     recovered.finish().await
 }
