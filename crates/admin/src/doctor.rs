@@ -66,7 +66,7 @@ pub async fn examine(
             () if status.recovery.is_some() => {
                 "check that the server can read the archive: its URL, mount or credentials, its key, and restore_command".to_owned()
             }
-            () if !status.fenced.is_empty() => "use the other cluster, or lift the fence: see docs/operate/sites.md".to_owned(),
+            () if !status.fenced.is_empty() => "use the other cluster, or lift the fence: see docs/operate/replace.md".to_owned(),
             () => outage_advice(status, &explanation.await.unwrap_or_default()),
         };
         findings.push(failure(Kind::NoWrites, problem, advice));

@@ -1,16 +1,15 @@
-//! Makes a server with restored data, which belongs to no cluster, the primary of a new one.
+//! Makes a server with restored data, which belongs to no cluster, or a spare the primary of a new cluster.
 
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::{convert, v1};
 use understudy_backup::follow::recovery::Promotion;
+use understudy_backup::replacement::ReplacementError;
 use understudy_backup::repository::lineage::Parent;
-use understudy_backup::succession::SuccessionError;
 use understudy_member::restored::PromotionReport;
 use understudy_rules::access::{Caller, Need};
 use understudy_rules::lifecycle::SuccessorKind;
-use understudy_rules::state::rewind::Cause;
-use understudy_rules::succession::Intent;
+use understudy_rules::replacement::Intent;
 use understudy_types::{RevisionBump, WatchExt, run_blocking};
 
 use crate::Admin;
@@ -61,15 +60,22 @@ impl Admin {
         let permit = self.authorizer.authorize(caller, "a promotion", Need::Admin)?;
         let details = format!("allow_data_loss {allow_data_loss}, replace {replace}, no_archive {no_archive}");
         let intent = Intent::of(no_archive, replace);
-        let outcome = if self.node.view.with(|view| view.recovery.is_none()) {
+        let takes_over = intent == Some(Intent::Replace) && self.is_spare();
+        let outcome = if self.node.view.with(|view| view.recovery.is_none()) && !takes_over {
             let late = || Err(RpcError::not_ready("the claim", "the repository has not answered yet"));
             before(deadline, self.promote_member(intent)).await.unwrap_or_else(late)
         } else if replace && no_archive {
-            Err(RpcError::refused(PROMOTION, &SuccessionError::CopyReplaces.to_string()))
+            Err(RpcError::refused(PROMOTION, &ReplacementError::CopyReplaces.to_string()))
         } else {
             self.promote_data(Promotion { accepts_loss: allow_data_loss, intent, bump }, deadline).await
         };
         permit.audited(details, outcome)
+    }
+
+    fn is_spare(&self) -> bool {
+        self.node
+            .view
+            .with(|view| view.recovery.is_none() && view.cluster.has_sole_voter() && view.cluster.is_non_voter(view.me))
     }
 
     async fn promote_data(
@@ -94,17 +100,16 @@ impl Admin {
             return Err(RpcError::not_ready(PROMOTION, "its cluster is starting"));
         }
         let known = self.finished_promotion(intent).ok_or_else(|| {
-            let view = self.node.view.get();
-            if view.cluster.has_sole_voter() && view.cluster.is_non_voter(view.me) {
+            if self.is_spare() {
                 let name = &self.node.config.name;
                 return RpcError::invalid_argument(format!(
                     "this server is a spare: while the primary runs, use switchover --to {name}; if the primary is \
-                     lost, stop this server, and run understudy recover --replace on its data directory"
+                     lost, add --replace; for a drill, use recover --copy on a copy of its data directory"
                 ));
             }
             RpcError::invalid_argument(
                 "this server is a member of a cluster, which elects its primary automatically; promote is for servers that \
-                 follow an archive or show a paused restore",
+                 follow an archive or show a paused restore, and for a spare",
             )
         })?;
 
@@ -119,7 +124,7 @@ impl Admin {
         let view = self.node.view.get();
         let cluster = &view.cluster;
         let timeline = cluster.history.last().filter(|entry| entry.node == self.node.me.node_id)?;
-        let rewind = timeline.rewind().filter(|it| matches!(it.cause, Cause::Promotion | Cause::Restore))?;
+        let rewind = timeline.rewind().filter(|it| it.parent.is_some())?;
         let parent = Parent::of(&cluster.history)?;
         let successor_kind = cluster.predecessor.as_ref()?.successor_kind;
         let made_as = Intent::of(successor_kind.is_none(), successor_kind.is_some_and(SuccessorKind::fences));

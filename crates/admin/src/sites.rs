@@ -75,16 +75,14 @@ impl Admin {
                 "this cluster knows no successor {system_id}; give the id of the other cluster that understudy doctor names"
             )));
         };
-        if before != SuccessorKind::Dismissed {
+        if !force {
+            Box::pin(lifecycle::unfence::prepare(&self.node, system_id)).await.map_err(|error| {
+                let advice = format!("if you are sure that cluster {system_id} will never run, add --force");
+                RpcError::refused(UNFENCE, &format!("{error}; {advice}"))
+            })?;
+        } else if before != SuccessorKind::Dismissed {
             // If the repository is away, the primary does this later.
             timeout(SPREAD_MAX, lifecycle::learn_heirs(&self.node, system_id, before)).await.ok();
-        }
-        // Until the repository knows, a restore takes the end that the cluster has recorded for its last commit.
-        if before.fences() && !force {
-            lifecycle::note_dismissal(&self.node, system_id).await.map_err(|error| {
-                let advice = format!("if you are sure that cluster {system_id} will never run, add --force");
-                RpcError::refused(UNFENCE, &format!("the repository must learn of it first: {error}; {advice}"))
-            })?;
         }
         known.learn([&Successor { system_id, successor_kind: SuccessorKind::Dismissed, source: String::new() }]);
         let unsaved = |error| {

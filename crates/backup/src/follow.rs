@@ -3,6 +3,7 @@
 mod command_archive;
 mod error;
 pub mod recovery;
+mod rivals;
 pub mod source;
 
 pub use self::command_archive::{CommandArchive, ReplayEnd, oldest_needed};

@@ -15,7 +15,7 @@
 //! | [`reading`] | finds and reads the backups, timelines and WAL in a repository |
 //! | [`restore`] | restores a backup and the archived WAL after it, up to any moment |
 //! | [`follow`] | follows the archive of another cluster |
-//! | [`succession`] | settles a new cluster with the one that its data comes from |
+//! | [`replacement`] | the one loop that turns paused data into a new cluster |
 //! | [`salvage`] | reads what is left of a damaged data directory |
 //! | [`wal_copy`] | copies the WAL into a directory while it is written |
 //! | [`shell`] | runs the commands of operators |
@@ -32,10 +32,10 @@ pub mod ownership;
 pub mod private;
 pub mod problem;
 pub mod reading;
+pub mod replacement;
 pub mod repository;
 pub mod restore;
 pub mod salvage;
 pub mod seed;
 pub mod shell;
-pub mod succession;
 pub mod wal_copy;

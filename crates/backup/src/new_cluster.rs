@@ -23,7 +23,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use understudy_rules::access::Access;
-use understudy_rules::lifecycle::{Predecessor, SuccessorKind};
+use understudy_rules::lifecycle::Predecessor;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::rewind::Rewind;
 use understudy_rules::state::{HistoryEntry, timeline_history};
@@ -86,23 +86,6 @@ pub struct NewCluster {
 impl NewCluster {
     pub fn bump(&self) -> Option<RevisionBump> {
         self.rewind.as_ref()?.bump
-    }
-
-    /// `original` is the `archive_url` of the old cluster, and `source` the repository from which the data comes.
-    pub fn succeeding(
-        self,
-        successor_kind: Option<SuccessorKind>,
-        original: &str,
-        source: &str,
-        survivor: Option<NodeId>,
-    ) -> Self {
-        let mut repositories = if original.is_empty() { vec![] } else { vec![original.to_owned(), source.to_owned()] };
-        repositories.dedup();
-
-        let is_encrypted = self.settings.archive_encryption;
-        let predecessor =
-            Predecessor { system_id: self.old_system_id, successor_kind, repositories, is_encrypted, survivor };
-        Self { predecessor: Some(predecessor), ..self }
     }
 }
 

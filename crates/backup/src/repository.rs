@@ -31,13 +31,13 @@ mod fetched;
 mod history;
 pub mod holds;
 pub mod lifecycle;
+pub mod line;
 pub mod lineage;
 mod manifest;
 mod names;
 mod objects;
 pub mod poll;
 mod store;
-pub mod successor;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //! plan      the newest backup before the target, and the archived WAL after it; writes nothing
 //! fetch     the files of the backup into store/, and a WAL that begins where the backup ends
 //! replay    the archived WAL through the engine, exactly up to the target
-//! settle    with the old cluster, see `succession`; without a target, what is archived meanwhile is replayed first
+//! promote   the loop of `replacement`; without a target, it also replays what is archived meanwhile
 //! finish    the data becomes that of a new cluster, see `new_cluster`; or the restore pauses
 //! ```
 //!
@@ -38,9 +38,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::{Engine, EngineConfig, RetentionSettings, SystemClock};
 use understudy_rules::access::Change;
+use understudy_rules::replacement::{Intent, RestoreMethod};
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::data_dir::STORE;
-use understudy_types::text::with_causes;
 use understudy_types::{Lsn, Position, SegmentSize, SystemId, run_blocking};
 use understudy_wal::files::RealFiles;
 
@@ -62,9 +62,8 @@ use crate::new_cluster::{self, NewCluster};
 use crate::ownership;
 use crate::reading::ArchiveError;
 use crate::reading::command::AbsentSegments;
+use crate::replacement::{Claim, LocalEvidence, Replacement, ReplacementError};
 use crate::repository::{Encryption, Repository};
-use crate::succession::{Claim, Succession, SuccessionError};
-use understudy_rules::succession::Intent;
 
 /// A new cluster needs only the end of the replayed WAL.
 pub const REPLAY_RETENTION: RetentionSettings = RetentionSettings {
@@ -151,9 +150,9 @@ impl Start {
         Ok(Self { repository, request, interrupted, paused, regained, choice })
     }
 
-    fn succession(&self, then: TargetAction) -> Succession {
-        let announced_as = self.interrupted.as_ref().and_then(|journal| journal.promoted_as);
-        Succession::new(self.request.order(then), self.repository.clone(), self.request.key_file.clone(), announced_as)
+    fn replacement(&self, then: TargetAction) -> Replacement {
+        let attempt = self.interrupted.as_ref().and_then(|journal| journal.promoted_as);
+        Replacement::new(self.request.for_rule(then), self.repository.clone(), self.request.key_file.clone(), attempt)
     }
 
     async fn plan(&self) -> Result<Plan, RestoreError> {
@@ -240,33 +239,31 @@ pub async fn restore(
     }
     let start = Start::new(request, Some(data_dir), begun, false).await?;
     let choice = start.choice.clone();
-    let mut succession = start.succession(then);
-    succession.check().await?;
+    let mut replacement = start.replacement(then);
+    if !replacement.request.is_copy() {
+        replacement.check(LocalEvidence::default(), None).await?;
+    }
+
     let repository = start.repository.clone();
-    let mut restored = match Box::pin(run(start, &mut succession, then, data_dir, held, progress)).await {
+    let mut restored = match Box::pin(run(start, &mut replacement, then, data_dir, held, progress)).await {
         Ok(restored) => restored,
+        Err(error @ RestoreError::Replacement(_)) => return Err(error),
         Err(error) => {
-            return Err(after_claim(Box::pin(advice::improve(error, &repository, request)).await, &succession));
+            let error = Box::pin(advice::improve(error, &repository, request)).await;
+            return Err(match replacement.claim {
+                Some(claim) => ReplacementError::Data(error.into()).after(Some(claim)).into(),
+                None => error,
+            });
         }
     };
     restored.warnings.extend(choice.into_iter().chain(of_owner));
     Ok(restored)
 }
 
-/// Adds the way back to an `error` after which the old cluster stays fenced.
-pub(crate) fn after_claim(error: RestoreError, succession: &Succession) -> RestoreError {
-    match succession.claim() {
-        Some(claim) if !matches!(error, RestoreError::Succession(_)) => {
-            SuccessionError::StaysFenced { why: with_causes(&error), claim }.into()
-        }
-        Some(_) | None => error,
-    }
-}
-
 /// `held` is the lock of `data_dir`, if it was needed before.
 async fn run(
     start: Start,
-    succession: &mut Succession,
+    replacement: &mut Replacement,
     then: TargetAction,
     data_dir: &Path,
     held: Option<File>,
@@ -282,7 +279,7 @@ async fn run(
         fetch_any(&mut plan, &mut journal, &request, data_dir, progress).await.map_err(|error| plan.explain(error))?;
         // A failover during the download may have taken back WAL of the plan. The last look reports an error.
         let fetched = journal.data.clone();
-        if !request.order(then).has_target
+        if !request.has_target()
             && fetch_later(&plan.repository, &request, data_dir, None, &mut answers).await.is_ok()
             && renew(&mut plan, &mut journal, &request, &fetched).await.is_ok()
         {
@@ -294,13 +291,17 @@ async fn run(
 
     // Only now, so that a backup which cannot be restored stops nobody.
     let mut data = ReplayedData { request: &request, data_dir, progress, plan, answers, journal, cluster, leftovers };
-    let is_complete = match then {
-        TargetAction::Promote => Box::pin(data.settle(succession)).await?,
-        TargetAction::Pause => {
-            data.plan.warnings.extend(succession.preview(&data.cluster).await);
-            false
+    let mut is_complete = false;
+    match then {
+        TargetAction::Promote => {
+            progress.send_replace(RestoreProgress { phase: Phase::Finishing, ..RestoreProgress::default() });
+            let promoted = replacement.promote(&mut data).await?;
+            data.plan.warnings.extend(promoted.warnings.into_iter().map(|(_, text)| text));
+            data.cluster = promoted.cluster;
+            is_complete = promoted.is_complete;
         }
-    };
+        TargetAction::Pause => data.plan.warnings.extend(preview(replacement, &data.cluster).await),
+    }
     let dir = data_dir.to_owned();
     run_blocking(move || remove_kept(&dir)).await?;
     data.finish(then, paused.as_ref().map(|paused| paused.access.clone())).await?;
@@ -333,8 +334,25 @@ async fn foresee(start: &Start, data_dir: Option<&Path>) -> Result<RestoreReport
     let timeline = archive.history.timeline_at(Lsn::new(last.lsn.get().saturating_sub(1))).unwrap_or_default();
     let journal = Journal::new(&start.request, &plan, access, Stage::Restoring, &start.regained)?;
     let cluster = journal.cluster_at(Position::new(timeline, last.lsn), last.time_us)?;
-    plan.warnings.extend(start.succession(TargetAction::Promote).preview(&cluster).await);
+    plan.warnings.extend(preview(&mut start.replacement(TargetAction::Promote), &cluster).await);
     Ok(RestoreReport::new(cluster, plan, start.paused.is_some(), &AbsentSegments::new()))
+}
+
+/// The warnings for data that becomes no cluster now. Writes nothing.
+async fn preview(replacement: &mut Replacement, cluster: &NewCluster) -> Vec<String> {
+    let cluster = NewCluster { system_id: SystemId::default(), ..cluster.clone() };
+    replacement.request.intent.get_or_insert(Intent::Copy);
+    let checked = replacement.check(LocalEvidence::default(), Some(&cluster)).await;
+    let mut warnings = checked.unwrap_or_else(|refusal| vec![format!("without --dry-run, this is refused: {refusal}")]);
+    let Some(given) = replacement.given.clone().filter(|_| !replacement.request.is_copy()) else { return warnings };
+
+    replacement.request.method = RestoreMethod::RestoreFrom;
+    if let Err(refusal) = replacement.check(LocalEvidence::default(), None).await {
+        warnings.push(format!("restore_from would refuse this with restore_intent=replace: {refusal}"));
+    }
+    let effect = given.effect_of_claim(cluster.system_id, &cluster.settings.archive_url);
+    warnings.push(format!("without --dry-run, {effect}"));
+    warnings
 }
 
 /// Replays the archive up to the target, from where the data in `data_dir` ends.

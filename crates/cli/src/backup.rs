@@ -13,7 +13,7 @@ pub mod wal;
 use std::path::PathBuf;
 
 use understudy_backup::repository::Encryption;
-use understudy_rules::succession::Intent;
+use understudy_rules::replacement::Intent;
 use understudy_types::RevisionBump;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -40,7 +40,7 @@ pub struct IntentArgs {
     /// The old cluster is to stay out: it refuses writes as soon as it learns of the new one
     #[arg(long, conflicts_with_all = ["copy", "no_archive"])]
     pub replace: bool,
-    /// Go on although the new cluster may lack later commits, and do not wait for an answer of the old one
+    /// Waive all reasons of a refusal: give up later commits, fence an earlier replacement, and wait for no answer
     #[arg(long)]
     pub allow_data_loss: bool,
 }

@@ -181,17 +181,17 @@ pub enum Command {
     Backup(BackupCommand),
     /// Restore a cluster from its backups and archived WAL, up to any moment
     Restore(RestoreArgs),
-    /// Make a cluster of a server that follows an archive (server --standby-of) or shows a paused restore
+    /// Make a cluster of a server that follows an archive (server --standby-of), shows a paused restore, or is a spare
     Promote(PromoteArgs),
     /// Make the whole cluster refuse writes and archive the rest, so that the promotion of its standby loses nothing
     Demote(DemoteArgs),
     /// Note in the repository of a cluster that another one has replaced it, so that it refuses writes; needs no server
     Fence(FenceArgs),
-    /// Let this cluster go on although another one was made from its data: lifts the fence, or ends the report of a drill
+    /// Let this cluster go on although another one was made from its data: fences that one through archive_url, and lifts the own fence
     Unfence {
         /// The system id of the other cluster, which status and doctor name
         successor: SystemId,
-        /// Lift the fence although the repository cannot be told
+        /// Do not fence the other cluster, and go on although the repository cannot be told
         #[arg(long)]
         force: bool,
     },

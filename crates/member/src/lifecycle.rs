@@ -8,6 +8,7 @@ pub mod ending;
 pub mod last_wal;
 mod overlap;
 mod repository;
+pub mod unfence;
 
 use std::io;
 use std::path::Path;
@@ -22,7 +23,7 @@ use understudy_types::{SystemId, WatchExt, WatchReceiverExt, run_blocking};
 use understudy_wal::files::Files;
 use understudy_wal::small_file::{self, FileState};
 
-pub use self::repository::{learn_heirs, note_dismissal};
+pub use self::repository::learn_heirs;
 use crate::node::NodeHandles;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -11,6 +11,7 @@
 //! A failed WAL, store or Raft log ends the node at once: nothing may be acknowledged after it, and recovery starts
 //! over from the disk.
 
+use std::convert::Infallible;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -54,7 +55,8 @@ use crate::mesh::join::automatic::{self, AutoJoin, InitialRestore};
 use crate::mesh::{
     EVENTS_MAX, LocalNode, MeshEvent, MeshHandles, MeshService, OutgoingHeartbeat, VoterState, distance,
 };
-use crate::restored::{Promoter, RestoredNode, StandbyOf};
+use crate::recover::spare;
+use crate::restored::{Callers, Promoter, RestoredNode, StandbyOf};
 use crate::users;
 use crate::view::NodeView;
 
@@ -139,7 +141,7 @@ pub trait NodeObserver: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitReason {
     Stopped,
-    /// Its restored data was promoted: the next start creates the cluster.
+    /// Its restored data was promoted, or it has taken over as a spare: the next start creates the cluster.
     Promoted,
     /// An operator wants it to start again, or its admission, `auto_join` or damaged data needs that.
     Restarting,
@@ -157,6 +159,8 @@ pub struct Node {
     events: mpsc::Receiver<MeshEvent>,
     /// Runs instead of the agent.
     recovery: Option<RestoredNode>,
+    /// The calls that ask a spare to take over; `None` if `recovery` takes them.
+    promotions: Option<Callers>,
 }
 
 impl Node {
@@ -300,10 +304,13 @@ impl Node {
             stop_serving,
         });
         let restored = data_dir.recovery().cloned();
-        let recovery = is_recovering.then(|| RestoredNode::new(Arc::clone(&handles), promotions, restored));
+        let (recovery, promotions) = match is_recovering {
+            true => (Some(RestoredNode::new(Arc::clone(&handles), promotions, restored)), None),
+            false => (None, Some(promotions)),
+        };
         let opener = DataOpener::new(Arc::clone(&handles), data_dir);
         let agent = Agent::new(Arc::clone(&handles), opener, promises, seed_wait, reseeded);
-        Ok(Self { handles, segment_size, known_system_id, is_restored, loss, agent, events, recovery })
+        Ok(Self { handles, segment_size, known_system_id, is_restored, loss, agent, events, recovery, promotions })
     }
 
     pub fn handles(&self) -> &Arc<NodeHandles> {
@@ -362,6 +369,15 @@ impl Node {
                 }
             }
         };
+        let mut callers = self.promotions.take();
+        let mut takeover = None;
+        let leaving = async {
+            if let Some(callers) = &mut callers {
+                takeover = Some(spare::wait_for_promotion(node, callers).await);
+                node.stop.cancel();
+            }
+            std::future::pending::<Infallible>().await
+        };
         let mut conflict = None;
         let outcome = tokio::select! {
             // A conflict comes first, because other parts fail as a result of it.
@@ -371,12 +387,16 @@ impl Node {
                 Ok(ExitReason::Restarting)
             }
             ended = running => ended,
+            never = leaving => match never {},
             error = node.paths.vanished() => Err(error),
             error = exposed => Err(error.into()),
             Some(why) = first_failure(&mut raft_failure) => Err(NodeError::Failed(why)),
             Ok(why) = data_failure.wait_for(Option::is_some) => Err(NodeError::Failed(why.clone().unwrap_or_default())),
         };
         self.handles.upstream.stop_serving();
+        if let (Some(promotion), Some(callers), Ok(ExitReason::Stopped)) = (takeover, callers, &outcome) {
+            return Ok(spare::take_over(node, callers, promotion, self.agent.close_data()).await);
+        }
         if let Some(engine) = self.agent.engine() {
             // However it ended: nothing more is acknowledged.
             engine.set_confirmed_until(None);

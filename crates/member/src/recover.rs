@@ -1,4 +1,4 @@
-//! A majority of the members was lost for good: makes a new cluster of one survivor, while its server is stopped.
+//! A majority of the members is lost permanently: makes a new cluster of one survivor, which is stopped or is a running spare.
 //!
 //! The new cluster has another system id and continues on a new timeline, so that nodes of the old one can never take part
 //! in it, or mix their data with its data. They join with empty directories. WAL that the old cluster has archived after
@@ -10,8 +10,9 @@
 mod archive;
 mod majority;
 mod replay;
-mod settle;
+pub(crate) mod spare;
 mod state;
+mod takeover;
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -19,25 +20,27 @@ use std::sync::Arc;
 
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::ownership;
+use understudy_backup::replacement::{Claim, Promoted, ReplacementError};
 use understudy_backup::restore::{Leftovers, ReachableEnd};
 use understudy_backup::salvage::intact::{IntactPart, open_log};
 use understudy_backup::seed::swap;
-use understudy_backup::succession::{Claim, SuccessionError, SuccessionOutcome};
 use understudy_net::tls::ServerTls;
 use understudy_rules::failover::tolerance::is_last_writer;
+use understudy_rules::replacement::Request;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::ClusterState;
-use understudy_rules::succession::Order;
 use understudy_store::marked_damage;
 use understudy_types::data_dir::{DAMAGED, STORE, WAL, WAL_WATERMARK};
-use understudy_types::{Lsn, NodeName, ReplicationName, RevisionBump, TimelineHistory, TimelineId, run_blocking};
+use understudy_types::{
+    Lsn, NodeName, ReplicationName, RevisionBump, TimelineHistory, TimelineId, WatchExt, run_blocking,
+};
 use understudy_wal::files::RealFiles;
 use understudy_wal::placement::check_link;
 
 pub use self::archive::ArchiveGain;
 use self::archive::OldArchive;
 use self::replay::Replayed;
-use self::settle::Unsettled;
+use self::takeover::Takeover;
 use crate::directory::identity::{DataDirError, Identity, SALVAGE};
 use crate::directory::moves::Proof;
 use crate::directory::opening::{last_failure, replaced_wal};
@@ -45,12 +48,16 @@ use crate::directory::promises::PromiseFile;
 use crate::directory::start::DataDir;
 use crate::error::NodeError;
 use crate::mesh::admission::Revert;
+use crate::node::NodeHandles;
 
 const WITNESS: &str = "a witness holds no data: recover another node";
 
-/// The locked data directory of a member that does not run.
+/// The locked data directory of a member.
 pub struct Survivor {
-    dir: DataDir,
+    path: PathBuf,
+    identity: Identity,
+    /// `None` within a server, which has the lock.
+    _lock: Option<DataDir>,
     state: ClusterState,
     /// Opens the repository if that is encrypted.
     key_file: Option<PathBuf>,
@@ -104,7 +111,30 @@ impl Survivor {
 
         let revert = Revert::read(data_dir, dir.identity().node_id)?;
         let state = state::read(data_dir, dir.identity(), revert.as_ref(), without_users)?;
+        let survivor = Self::read(data_dir, dir.identity().clone(), state)?;
+        Ok(Self {
+            _lock: Some(dir),
+            key_file,
+            is_damaged: survivor.is_damaged || revert.is_some(),
+            without_users,
+            ..survivor
+        })
+    }
 
+    /// Blocks on IO.
+    fn of_running(node: &NodeHandles) -> Result<Self, NodeError> {
+        let data_dir = &node.config.data_dir;
+        let missing = || NodeError::CannotRecover(format!("{} has lost its identity", data_dir.display()));
+        let identity = Identity::read(&RealFiles, data_dir)?.ok_or_else(missing)?;
+        Ok(Self {
+            key_file: node.config.archive_key_file.as_deref().map(Path::to_owned),
+            certificates: Vec::from_iter(node.machine.dialer.tls().cloned()),
+            ..Self::read(data_dir, identity, node.control.state().get().state.clone())?
+        })
+    }
+
+    /// Blocks on IO.
+    fn read(data_dir: &Path, identity: Identity, state: ClusterState) -> Result<Self, NodeError> {
         let (is_damaged, sealed) = match PromiseFile::open(Arc::new(RealFiles), data_dir, true) {
             Ok(promises) => {
                 let promises = promises.get();
@@ -114,13 +144,25 @@ impl Survivor {
             Err(error) => return Err(error.into()),
         };
         let given_up = given_up_wal(data_dir);
-        let is_damaged = is_damaged || revert.is_some() || given_up.is_some();
+        let is_damaged = is_damaged || given_up.is_some();
         let damage = last_failure(data_dir)?.or_else(|| marked_damage(&data_dir.join(STORE)));
-        Ok(Self { dir, state, key_file, certificates: Vec::new(), is_damaged, given_up, sealed, damage, without_users })
+        Ok(Self {
+            path: data_dir.to_owned(),
+            identity,
+            _lock: None,
+            state,
+            key_file: None,
+            certificates: Vec::new(),
+            is_damaged,
+            given_up,
+            sealed,
+            damage,
+            without_users: false,
+        })
     }
 
     pub fn identity(&self) -> &Identity {
-        self.dir.identity()
+        &self.identity
     }
 
     /// Of the old cluster.
@@ -141,8 +183,8 @@ impl Survivor {
 
     /// The directory of its WAL, if a restore could end with that. Blocks on IO.
     pub fn wal_dir(&self) -> Option<PathBuf> {
-        let is_own = open_log(self.dir.path()).is_ok_and(|log| log.system_id() == self.identity().system_id);
-        is_own.then(|| self.dir.path().join(WAL))
+        let is_own = open_log(&self.path).is_ok_and(|log| log.system_id() == self.identity().system_id);
+        is_own.then(|| self.path.join(WAL))
     }
 
     fn is_witness(&self) -> bool {
@@ -152,7 +194,7 @@ impl Survivor {
     /// Changes nothing.
     pub async fn preview(&self) -> Preview {
         let archive = OldArchive::open(&self.state, self.key_file.as_deref()).await;
-        let (dir, history) = (self.dir.path().to_owned(), archive.timelines());
+        let (dir, history) = (self.path.clone(), archive.timelines());
         let identity = self.identity().clone();
         let (last, intact) = run_blocking(move || (last_record(&dir, &history), find_intact(&dir, &identity))).await;
         let intact = if self.is_witness() { Err(WITNESS.to_owned()) } else { intact };
@@ -175,15 +217,15 @@ impl Survivor {
     /// is a later refusal. `on_claim` is called when the old cluster may be fenced.
     pub async fn recover(
         mut self,
-        order: Order,
+        request: &Request,
         bump: Option<RevisionBump>,
         on_claim: impl FnMut(Claim),
-    ) -> Result<Result<RecoveryReport, SuccessionError>, NodeError> {
+    ) -> Result<Result<RecoveryReport, ReplacementError>, NodeError> {
         if self.is_witness() {
             return Err(NodeError::CannotJoin { why: WITNESS.to_owned() });
         }
 
-        let data_dir = self.dir.path().to_owned();
+        let data_dir = self.path.clone();
         let (path, identity) = (data_dir.clone(), self.identity().clone());
         let intact = run_blocking(move || find_intact(&path, &identity).map_err(NodeError::CannotRecover)).await?;
         if self.without_users {
@@ -191,14 +233,15 @@ impl Survivor {
             self.state.history = run_blocking(move || state::history_in_wal(&path)).await?;
         }
 
-        let mut replayed = self.replay(order, bump, Proof::by_wal(&intact)).await?;
+        let is_copy = request.is_copy();
+        let mut replayed = self.replay(is_copy, bump, Proof::by_wal(&intact)).await?;
         let old_store = replayed.old_store.take();
-        let settled = match self.settle(order, bump, &mut replayed, on_claim).await {
-            Ok(settled) => settled,
-            Err(Unsettled::Refused(refusal)) => return Ok(Err(refusal)),
-            Err(Unsettled::Failed(error)) => return Err(error),
+        let mut takeover = Takeover { survivor: &self, is_copy, bump, replayed, on_claim };
+        let promoted = match self.replacement(request).promote(&mut takeover).await {
+            Ok(promoted) => promoted,
+            Err(refusal) => return Ok(Err(refusal)),
         };
-        let SuccessionOutcome { cluster, is_complete, warnings } = settled;
+        let Promoted { cluster, is_complete, warnings } = promoted;
         let warnings = warnings.into_iter().map(|(_, text)| text).chain(ownership::start_as_owner(&data_dir)).collect();
 
         let described = cluster.clone();
@@ -209,7 +252,7 @@ impl Survivor {
             new_cluster::create(&data_dir, &described).map_err(DataDirError::from)
         })
         .await?;
-        let Replayed { gain, leftovers, kept_slots, .. } = replayed;
+        let Replayed { gain, leftovers, kept_slots, .. } = takeover.replayed;
         Ok(Ok(RecoveryReport { cluster, is_complete, intact, old_store, gain, leftovers, kept_slots, warnings }))
     }
 }

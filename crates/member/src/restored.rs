@@ -23,15 +23,15 @@ use tokio::sync::watch;
 use understudy_backup::follow::recovery::{Promotion, Recovery};
 use understudy_backup::follow::{CommandArchive, FollowError, ReplayEnd};
 use understudy_backup::new_cluster::NewCluster;
+use understudy_backup::replacement::{CaughtUp, Claim, DataError, LocalEvidence, PausedData, Promoted};
 use understudy_backup::restore::{RestoreError, RestoreProgress};
-use understudy_backup::succession::{Succession, SuccessionOutcome};
 use understudy_engine::Engine;
-use understudy_rules::succession::{Kind, LOOKS_MAX, still_growing};
+use understudy_rules::replacement::Kind;
 use understudy_types::text::with_causes;
 use understudy_types::{SystemId, WatchExt, WatchReceiverExt, run_blocking};
 
 use self::cleanup::clean_up;
-use self::promoter::Callers;
+pub(crate) use self::promoter::Callers;
 pub use self::promoter::Promoter;
 pub use self::report::PromotionReport;
 use crate::agent::close;
@@ -41,6 +41,7 @@ use crate::directory::opening::Data;
 use crate::error::NodeError;
 use crate::mesh::HEARTBEAT_INTERVAL;
 use crate::node::{ExitReason, NodeHandles};
+use crate::tasks::Task;
 use crate::users::regain::Inbox;
 
 /// How often to look for new WAL in the archive.
@@ -60,32 +61,47 @@ pub struct StandbyOf {
     pub cleanup_command: Option<String>,
 }
 
-/// A promotion that is running.
-struct Request {
+/// The open data during a promotion.
+struct Promoting<'a> {
+    node: &'a NodeHandles,
+    recovery: &'a mut Recovery,
+    engine: &'a Engine,
     promotion: Promotion,
-    attempt: Option<Succession>,
-    /// How many rounds have found more WAL since the last step.
-    looks: usize,
+    callers: &'a mut Callers,
+    /// Gets each change of [`Recovery::announced_as`].
+    announce: &'a watch::Sender<Option<SystemId>>,
 }
 
-impl Request {
-    fn new(promotion: Promotion) -> Self {
-        Self { promotion, attempt: None, looks: 0 }
+impl PausedData for Promoting<'_> {
+    async fn catch_up(&mut self) -> Result<CaughtUp, DataError> {
+        let before = self.engine.wal().end();
+        let replayed = self.node.replay_round(self.recovery, self.engine, Some(self.promotion)).await;
+        let (cluster, mut findings) = self.recovery.describe(self.engine, self.promotion).await?;
+
+        let end = cluster.end;
+        let unreplayed = match replayed {
+            Ok(ReplayEnd::All) => None,
+            Ok(ReplayEnd::Part) => Some(format!("this server is still replaying the archive, at {end}")),
+            Err(why) => Some(format!("the archive cannot be replayed after {end}: {why}")),
+        };
+        // The replay of a standby that is far behind may never end, so no promotion waits for that.
+        let has_grown = end != before && unreplayed.is_none();
+        findings.extend(unreplayed.map(|why| (Kind::Unreplayed, why)));
+        Ok(CaughtUp { cluster, has_grown, evidence: LocalEvidence { findings, ..LocalEvidence::default() } })
     }
 
-    /// Waits until the next step is due. Returns false if the caller has given up.
-    async fn pause(&mut self, callers: &mut Callers) -> bool {
-        let attempt = self.attempt.as_mut().expect("a pause follows a step");
-        loop {
-            let is_due = attempt.is_due().await;
-            // After a claim, giving up would leave no cluster that accepts writes.
-            if attempt.claim().is_none() && callers.end_if_cancelled() {
-                return false;
-            }
-            if is_due {
-                return true;
-            }
-        }
+    fn remember(&mut self, attempt: SystemId) -> Result<(), DataError> {
+        self.recovery.remember(attempt)?;
+        self.announce.send_replace(Some(attempt));
+        Ok(())
+    }
+
+    fn show_claim(&mut self, claim: Claim) {
+        self.node.show_claim(Some(claim));
+    }
+
+    fn is_cancelled(&mut self) -> bool {
+        self.callers.end_if_cancelled()
     }
 }
 
@@ -133,11 +149,7 @@ impl RestoredNode {
         close(engine, store_in_use).await?;
         let Some(promoted) = promotion else { return Ok(ExitReason::Stopped) };
 
-        let report = PromotionReport::of(promoted.clone());
-        let data_dir = self.node.config.data_dir.clone();
-        if let Err(error) = run_blocking(move || report.store(&data_dir)).await {
-            tracing::warn!(%error, "cannot keep the result of the promotion for a repeated call");
-        }
+        PromotionReport::keep(&promoted, &self.node.config.data_dir).await;
         recovery.promote(&promoted.cluster).await.map_err(failed)?;
         let NewCluster { system_id, old_system_id, end, .. } = &promoted.cluster;
         tracing::info!(%system_id, %old_system_id, %end, complete = promoted.is_complete, "the data belongs to a new cluster");
@@ -203,8 +215,8 @@ impl RestoredNode {
         Ok(recovery.clone())
     }
 
-    /// Returns when a promotion is settled with the old cluster.
-    async fn follow(&mut self, recovery: &mut Recovery, engine: &Engine) -> SuccessionOutcome {
+    /// Returns when a promotion has succeeded.
+    async fn follow(&mut self, recovery: &mut Recovery, engine: &Engine) -> Promoted {
         let node = Arc::clone(&self.node);
         let followed = recovery.repository().ok().filter(|_| !recovery.is_paused());
         let (announce, announced_as) = watch::channel(recovery.announced_as());
@@ -231,9 +243,8 @@ impl RestoredNode {
         recovery: &mut Recovery,
         engine: &Engine,
         announce: &watch::Sender<Option<SystemId>>,
-    ) -> SuccessionOutcome {
+    ) -> Promoted {
         let mut inbox = Inbox::new(&self.node.config.data_dir);
-        let mut requested: Option<Request> = None;
         let node = &self.node;
         let callers = &mut self.callers;
         let mut has_failed = false;
@@ -243,76 +254,56 @@ impl RestoredNode {
                 node.publish_users(recovery, true);
                 inbox.end(&request, outcome).await;
             }
-            if requested.is_none() && !recovery.has_news(engine, has_failed).await {
-                requested = callers.next(CHECK_INTERVAL).await.map(Request::new);
-                continue;
-            }
-            if requested.as_ref().is_some_and(|request| request.attempt.is_none()) {
-                recovery.forget_checks();
-            }
-            // The users come first, so that no commit is shown to somebody who was revoked before it. An operator who goes on
-            // without them still gets the commits.
-            let of_users = node.update_users(recovery).await.err();
-            let replays =
-                of_users.is_none() || requested.as_ref().is_some_and(|request| request.promotion.accepts_loss);
-            let before = engine.wal().end();
-            let replayed =
-                if replays { node.catch_up(recovery, engine, requested.is_some()).await } else { Ok(ReplayEnd::All) };
-            let has_more = replayed == Ok(ReplayEnd::Part);
-            let problem = of_users.into_iter().chain(replayed.err()).reduce(|users, wal| format!("{users}; {wal}"));
-            node.show_problem(problem.clone());
-            has_failed = problem.is_some();
 
-            let end = engine.wal().end();
-            let gets = if replays { "" } else { ", and a promotion goes on with older users" };
-            let unreplayed = problem.map(|why| format!("the archive cannot be replayed after {end}{gets}: {why}"));
-            let mut findings = Vec::from_iter(unreplayed.map(|why| (Kind::Unreplayed, why)));
-            if has_more {
-                // The replay may never catch up, so no request waits for that.
-                if requested.is_none() {
-                    requested = callers.next(Duration::ZERO).await.map(Request::new);
+            let mut pause = CHECK_INTERVAL;
+            if recovery.has_news(engine, has_failed).await {
+                let replayed = node.replay_round(recovery, engine, None).await;
+                has_failed = replayed.is_err();
+                if replayed == Ok(ReplayEnd::Part) {
+                    pause = Duration::ZERO;
+                } else {
+                    node.problems.update(Task::Identity, recovery.rival().await);
                 }
-                findings.push((Kind::Unreplayed, format!("this server is still replaying the archive, at {end}")));
-            } else if requested.is_none() {
-                node.show_successor(recovery.successor().await);
             }
+            let Some(promotion) = callers.next(pause).await else { continue };
 
-            // More may have been archived during the replay.
-            if let Some(request) = requested.as_mut().filter(|_| end != before && !has_more) {
-                request.looks += 1;
-                if request.looks < LOOKS_MAX {
-                    continue;
-                }
-                findings.push(still_growing(end));
+            recovery.forget_checks();
+            let promoting = async {
+                let mut replacement = recovery.replacement(promotion)?;
+                replacement.promote(&mut Promoting { node, recovery, engine, promotion, callers, announce }).await
+            };
+            match promoting.await {
+                Ok(promoted) => return promoted,
+                Err(error) => callers.refuse(promotion, &error),
             }
-
-            if let Some(mut request) = requested.take() {
-                let outcome = recovery.take_over(engine, request.promotion, &mut request.attempt, findings).await;
-                announce.send_replace(recovery.announced_as());
-                let claim = request.attempt.as_ref().and_then(Succession::claim);
-                node.show_claim(claim.filter(|_| outcome.is_ok()));
-                match outcome {
-                    Ok(Some(settled)) => return settled,
-                    Ok(None) => {
-                        if request.pause(callers).await {
-                            requested = Some(Request { looks: 0, ..request });
-                        }
-                    }
-                    Err(error) => callers.refuse(request.promotion, &error),
-                }
-            } else if !has_more {
-                requested = callers.next(CHECK_INTERVAL).await.map(Request::new);
-            }
+            node.show_claim(None);
+            has_failed = true;
         }
     }
 }
 
 impl NodeHandles {
-    /// Puts the newest users of the archive in force. The error is a text for people.
-    async fn update_users(&self, recovery: &mut Recovery) -> Result<(), String> {
+    /// Takes the newest users and WAL, and shows what fails. The error is a text for people.
+    async fn replay_round(
+        &self,
+        recovery: &mut Recovery,
+        engine: &Engine,
+        promotion: Option<Promotion>,
+    ) -> Result<ReplayEnd, String> {
+        // The users come first, so that no commit is shown to somebody who was revoked before it. An operator who goes on without
+        // them still gets the commits.
         let updated = recovery.update_access().await;
         self.publish_users(recovery, false);
-        updated.map_err(|error| format!("the users cannot be read: {}", with_causes(&error)))
+        let of_users = updated.err().map(|error| {
+            format!("the users cannot be read, and a promotion goes on with older users: {}", with_causes(&error))
+        });
+        let replays = of_users.is_none() || promotion.is_some_and(|promotion| promotion.accepts_loss);
+        let replayed =
+            if replays { self.catch_up(recovery, engine, promotion.is_some()).await } else { Ok(ReplayEnd::All) };
+
+        let problem = of_users.into_iter().chain(replayed.clone().err()).reduce(|users, wal| format!("{users}; {wal}"));
+        self.show_problem(problem.clone());
+        problem.map_or(replayed, Err)
     }
 
     /// Replays what is archived. The error is a text for users.

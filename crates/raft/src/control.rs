@@ -238,7 +238,9 @@ impl Control {
     /// Stops taking part in Raft and closes the log. May be repeated. If it does not finish in time, everything
     /// acknowledged is on disk nevertheless.
     pub async fn shutdown(&self) -> Result<(), ControlError> {
-        self.stopping.store(true, Ordering::SeqCst);
+        if self.stopping.swap(true, Ordering::SeqCst) {
+            return Ok(());
+        }
         self.core.network.close();
         let after = timing::CLOSE_TIMEOUT;
         let timed_out = |_| ControlError::TimedOut { action: "stop", after };

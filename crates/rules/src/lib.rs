@@ -9,7 +9,7 @@
 //! | [`health`] | which nodes run, and what is wrong with them |
 //! | [`failover`] | when an election begins, which node wins it, and how each node reaches its role |
 //! | [`lifecycle`] | whether the cluster may still accept writes, after a demotion or beside its successor |
-//! | [`succession`] | whether a copy or a replacement of a cluster is made now, and what the old cluster is told |
+//! | [`replacement`] | whether a copy or a replacement of a cluster is made now, and whom it fences |
 //! | [`members`] | which members vote, which process counts as a member, and where a standby gets its data |
 //! | [`sync`] | which commits may be acknowledged, and how the sync-standby list changes |
 //! | [`writes`] | which write is next, and whether it may enter the WAL now |
@@ -26,11 +26,11 @@ pub mod health;
 pub mod lifecycle;
 pub mod members;
 pub mod reads;
+pub mod replacement;
 pub mod resources;
 pub mod retention;
 pub mod settings;
 pub mod state;
-pub mod succession;
 pub mod sync;
 pub mod upgrade;
 pub mod writes;

@@ -150,11 +150,11 @@ impl Fence {
 
     pub fn describe(&self, cluster: SystemId) -> String {
         match self {
-            Self::Replaced(Successor { system_id, source, .. }) => format!(
-                "cluster {cluster} was replaced by cluster {system_id}, according to {source}; use that cluster, or if it \
-                 is stopped permanently, run: {}",
-                command_for(cluster, format!("unfence {system_id}"))
-            ),
+            Self::Replaced(Successor { system_id, source, .. }) => {
+                format!(
+                    "cluster {cluster} was replaced by cluster {system_id}, according to {source}; use that cluster"
+                )
+            }
             Self::Demoted => format!(
                 "cluster {cluster} is demoted; promote its standby, or run: {}",
                 command_for(cluster, "demote --cancel")

@@ -18,7 +18,7 @@ use crate::membership::members::at;
 
 const OTHER: SystemId = SystemId::new(0xabc);
 const REPLACED: &str = "cluster 0000000000000abc has replaced this one";
-const CLAIMED: &str = "cluster 0000000000000abc has fenced this one";
+const NEWER: &str = "the newer cluster 0000000000000abc";
 const UNKNOWN: &str = "not known what has become of the old cluster";
 /// Each case runs two servers, which mostly wait for an answer to their claim.
 const CONCURRENT_CASES: usize = 4;
@@ -29,7 +29,7 @@ enum Evidence {
     ReplacementThatRan,
     DismissedClaim,
     PromotionAfterDemotion,
-    Drill,
+    PromotionWithoutIntent,
     MovedArchive,
     UnarchivedWal,
     DamagedNote,
@@ -43,19 +43,19 @@ enum Evidence {
 /// What is said, and one letter each for `restore`, `restore_from`, `promote` and `recover` with the intent to replace: `x`
 /// refuses with these words, `w` warns with them, and `-` goes on without them.
 const CASES: [(Evidence, &str, &str); 13] = [
-    (Evidence::Claim, CLAIMED, "wwxx"),
+    (Evidence::Claim, REPLACED, "xxxx"),
     (Evidence::ReplacementThatRan, REPLACED, "xxxx"),
-    (Evidence::DismissedClaim, "0000000000000abc", "----"),
-    (Evidence::PromotionAfterDemotion, CLAIMED, "wwxx"),
-    (Evidence::Drill, "may accept writes, too: 0000000000000abc", "wwww"),
-    (Evidence::MovedArchive, "has moved its archive", "wwxx"),
+    (Evidence::DismissedClaim, "dismissed the earlier attempt 0000000000000abc", "wxww"),
+    (Evidence::PromotionAfterDemotion, REPLACED, "xxxx"),
+    (Evidence::PromotionWithoutIntent, NEWER, "xxxx"),
+    (Evidence::MovedArchive, "has moved its archive", "xxxx"),
     (Evidence::UnarchivedWal, "that the new one lacks", "wwww"),
-    (Evidence::DamagedNote, UNKNOWN, "wxxx"),
-    (Evidence::UnreadableLifecycle, UNKNOWN, "wxxx"),
-    (Evidence::CancelledDemotion, "the demotion was taken back", "wwxw"),
-    (Evidence::NewerCluster, "the newer cluster 0000000000000abc", "wwxx"),
-    (Evidence::HoleInWal, "is missing", "xxxw"),
-    (Evidence::UnreadableReceived, "received/ cannot be read", "xxxw"),
+    (Evidence::DamagedNote, UNKNOWN, "xxxx"),
+    (Evidence::UnreadableLifecycle, UNKNOWN, "xxxx"),
+    (Evidence::CancelledDemotion, "the demotion was taken back", "xxxx"),
+    (Evidence::NewerCluster, NEWER, "xxxx"),
+    (Evidence::HoleInWal, "is missing", "xxxx"),
+    (Evidence::UnreadableReceived, "received/ cannot be read", "xxxx"),
 ];
 
 impl Evidence {
@@ -76,7 +76,7 @@ impl Evidence {
             Self::PromotionAfterDemotion => {
                 repository.decide(1, Outcome::Promoted(OTHER)).await?;
             }
-            Self::Drill => note("promoted")?,
+            Self::PromotionWithoutIntent => note("promoted")?,
             Self::MovedArchive => {
                 repository
                     .note_move(&LivenessNote {

@@ -416,6 +416,49 @@ async fn a_claim_passes_on_to_the_next_replacement() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_second_replacement_and_an_unfence_each_fence_a_cluster_that_archives_elsewhere() -> Result<()> {
+    let (original, archive) = with_backup(&one_node()).await?;
+    let old = original.client("n1", WAIT_MAX).status().await?.system_id;
+    let first = standby_of(&archive.url()).await?;
+    let earlier = promote(&first, &["--replace"]).await?;
+    let own = first.dir().join("own");
+    std::fs::create_dir(&own)?;
+    at(&first, &["config", "set", &format!("archive_url=file://{}", own.display())]).await?;
+
+    let mut second = elsewhere(&[])?;
+    let flags = ["--replace", "--system-id", &old, "--allow-data-loss"];
+    let refusal = restore(&archive.url(), &second, &flags[..3]).await.err().context("it was restored")?.to_string();
+    ensure!(refusal.contains(id_of(&earlier)?), "{refusal}");
+    let later = restore(&archive.url(), &second, &flags).await?;
+    check_fenced(&first, "s", "replaced").await?;
+    second.start_node("s")?;
+    at(&second, &["put", "owner", "second", "--timeout", "60s"]).await?;
+
+    at(&first, &["unfence", id_of(&later)?]).await?;
+    at(&first, &["put", "owner", "first"]).await?;
+    check_fenced(&second, "s", "replaced").await?;
+    refused_at(&second, &["unfence", id_of(&earlier)?], "--force").await?;
+    check_fenced(&original, "n1", "replaced").await?;
+    tokio::try_join!(original.finish(), first.finish(), second.finish()).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_in_the_same_repository_is_no_rival_and_is_not_fenced() -> Result<()> {
+    let (original, archive) = with_backup(&one_node()).await?;
+    let old = original.client("n1", WAIT_MAX).status().await?.system_id;
+    let staging = standby_of(&archive.url()).await?;
+    let copy = promote(&staging, &["--copy"]).await?;
+    let copy = id_of(&copy)?;
+    at(&staging, &["config", "set", &format!("archive_url={}", archive.url())]).await?;
+    eventually("its liveness note", async || shell(&original, &format!("ls archive/{copy}/alive/note.json"))).await?;
+
+    let new = restore(&archive.url(), &elsewhere(&[])?, &["--replace", "--system-id", &old]).await?;
+    ensure!(new["complete"] == true, "{new}");
+    shell(&original, &format!("test ! -e archive/{copy}/fate/*.replaces"))?;
+    tokio::try_join!(original.finish(), staging.finish()).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn beside_a_running_majority_only_a_copy_is_recovered() -> Result<()> {
     let (secure, _certificates) = Cluster::start_with_tls(&Options::default()).await?;
     for (mut cluster, is_certain) in [(secure, false), (Cluster::start(&Options::default()).await?, true)] {
@@ -506,7 +549,7 @@ async fn a_promotion_answers_in_time_tells_of_its_claim_and_can_be_repeated() ->
     cluster.start_node("n1")?;
     check_fenced(&cluster, "n1", "replaced").await?;
     let why = at(&cluster, &["why"]).await?;
-    ensure!(why.contains(&format!("unfence {}", new.system_id)), "{why}");
+    ensure!(why.contains(&new.system_id) && !why.contains("unfence"), "{why}");
     standby.finish().await?;
     cluster.finish().await
 }

@@ -22,7 +22,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{mpsc, watch};
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::restore::{Request, RestoreProgress, Target, TargetAction, restore, time_text};
-use understudy_rules::succession::Intent;
+use understudy_rules::replacement::Intent;
 use understudy_store::{RocksConfig, RocksStore, Store};
 use understudy_testkit::random::Random;
 use understudy_types::{Lsn, Position, RequestId};

@@ -234,7 +234,8 @@ async fn the_examples_for_several_sites_work() -> Result<()> {
         understudy put moves 0 --timeout 60s\n";
     let steps = blocks(&page("operate/sites")?, None).concat();
     let lost = blocks(&page(DISASTERS)?, Some("The first site is lost")).concat();
-    let steps = steps.replace("other=$(", &format!("{lost}other=$("));
+    let back = blocks(&page("operate/replace")?, None).concat();
+    let steps = format!("{steps}{lost}{back}");
     let steps = steps.replace("understudy demote\n", "understudy incr moves\nunderstudy demote\n");
     let steps = steps.replace(
         "understudy unfence",
@@ -317,7 +318,8 @@ async fn the_examples_for_backups_work() -> Result<()> {
         if block.contains("--replace") {
             ensure!(output.contains("nothing is lost"), "{output}");
             let (_, new) = output.split_once("belongs to a new cluster, ").context("no new cluster")?;
-            understudy(&cluster, &["unfence", &new[..16]])?;
+            // The next example reads from the restored cluster.
+            understudy(&cluster, &["unfence", &new[..16], "--force"])?;
         }
         ensure!(!block.contains("get user/ada") || output.contains("lovelace"), "{output}");
     }

@@ -63,7 +63,7 @@ async fn a_sole_voter_swaps_its_role_only_on_request() -> Result<()> {
     ensure!(
         understudy(&["promote", "--endpoints", cluster.address("b")])
             .await
-            .is_err_and(|it| it.to_string().contains("recover"))
+            .is_err_and(|it| it.to_string().contains("--replace"))
     );
     at(&cluster, &["restart", "--rolling"]).await?;
     assert_eq!(voters(&cluster).await?, ["a"]);
@@ -78,6 +78,37 @@ async fn a_sole_voter_swaps_its_role_only_on_request() -> Result<()> {
     cluster.wait_for("the swap", WAIT_MAX, |view| view.writable_primary().filter(|name| name == "a")).await?;
     assert_eq!(voters(&cluster).await?, ["a"]);
     cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_spare_takes_over_only_from_a_lost_primary_and_stays_a_spare_after_a_refusal() -> Result<()> {
+    let mut cluster = two_machines().await?;
+    let archive = Archive::begin(&cluster).await?;
+    put(&cluster, "a", "before").await?;
+    archive.wait_complete(&cluster).await?;
+    let old = cluster.client("a", WAIT_MAX).status().await?.system_id;
+    let address = cluster.address("b").to_owned();
+    let promote =
+        async || understudy(&["promote", "--replace", "--endpoints", &address, "--timeout=60s", "-o", "json"]).await;
+    let refusal = promote().await.err().context("it has taken over")?.to_string();
+    ensure!(refusal.contains("a majority of cluster"), "{refusal}");
+
+    // The hole shows only in the replay, after the spare has left.
+    cluster.kill9("a")?;
+    cluster.exclude("a");
+    let timeline = archive.dir().join(&old).join("wal/00000001");
+    let stray = timeline.join("0000000100000000000000F0.zst");
+    std::fs::write(&stray, "later")?;
+    let refusal = promote().await.err().context("it has taken over")?.to_string();
+    ensure!(refusal.contains("--allow-data-loss"), "{refusal}");
+    std::fs::remove_file(stray)?;
+    wait_for_key(&cluster, "b", "before", Consistency::Eventual).await?;
+
+    let new: Value = serde_json::from_str(&promote().await?)?;
+    ensure!(new["old_system_id"] == old.as_str(), "{new}");
+    wait_for_key(&cluster, "b", "before", Consistency::Linearizable).await?;
+    put(&cluster, "b", "after").await?;
+    cluster.kill9("b")
 }
 
 #[tokio::test(flavor = "multi_thread")]

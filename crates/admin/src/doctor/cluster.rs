@@ -54,7 +54,7 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
         0 => {}
         1 if status.members.iter().any(|member| member.non_voter) => findings.push(risk(
             Kind::OneVoter,
-            "there is one voter, so there is no automatic failover: a non-voter takes over only by understudy recover",
+            "there is one voter, so there is no automatic failover: a non-voter takes over only by understudy promote --replace",
             "for an automatic failover, add two voters: understudy server --name NAME --data-dir DIR --join ADDRESS",
         )),
         1 => findings.push(risk(

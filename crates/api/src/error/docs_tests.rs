@@ -16,7 +16,7 @@ fn explanation(reason: Reason) -> (&'static str, &'static str) {
     match reason {
         Reason::NotPrimary => ("Another node is the primary.", "at `primary_address`"),
         Reason::NoPrimary => (
-            "This node knows no primary, for example during an election. With the metadata `fenced`, the cluster is [`demoted` or `replaced`](../operate/sites.md#a-fenced-cluster).",
+            "This node knows no primary, for example during an election. With the metadata `fenced`, the cluster is [`demoted` or `replaced`](../operate/replace.md#a-fenced-cluster).",
             "after a pause",
         ),
         Reason::NotReady => ("The node is starting or stopping, or has no data to answer from.", "at another node"),

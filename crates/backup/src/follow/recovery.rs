@@ -17,25 +17,25 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use understudy_engine::Engine;
 use understudy_rules::access::{Access, Change};
+use understudy_rules::replacement::{self as rule, Findings, Intent, Kind, RestoreMethod};
 use understudy_rules::state::{HistoryEntry, timeline_history};
-use understudy_rules::succession::{Intent, Kind, Order, RestoreMethod};
 use understudy_types::{RevisionBump, SystemId, TimelineHistory, TimelineId, run_blocking};
 use understudy_wal::segment::segment_file_name;
 
 use super::command_archive::{CommandArchive, ReplayEnd};
 use super::error::FollowError;
+use super::rivals::RivalSearch;
 use crate::new_cluster::{self, NewCluster};
 use crate::reading::{ArchiveError, ArchivedHistory};
+use crate::replacement::{Replacement, ReplacementError};
 use crate::repository::poll::{Poll, WatchedObject};
-use crate::repository::successor::{Successor, SuccessorSearch};
 use crate::repository::{Conflict, Encryption, Repository, RepositoryError, latest_of};
 use crate::restore::error::RestoreError;
 use crate::restore::fetch::fetch_any;
 use crate::restore::journal::{Journal, Stage, begin, is_fetched, read_journal, remove_journal, write_journal};
 use crate::restore::plan::{plan_standby, resume};
 use crate::restore::replay::{apply_all, catch_up, catch_up_with_received, continuation};
-use crate::restore::{Request, RestoreProgress, Target, after_claim, describe, users};
-use crate::succession::{Succession, SuccessionOutcome};
+use crate::restore::{Request, RestoreProgress, Target, describe, users};
 
 /// How often the manifests are read, to learn of users that the repository lacks.
 const MANIFESTS_INTERVAL: Duration = Duration::from_secs(60);
@@ -62,7 +62,7 @@ pub struct Recovery {
     manifest_names: BTreeSet<String>,
     /// `None` if the WAL is in the repository.
     command: Option<CommandArchive>,
-    successors: SuccessorSearch,
+    rivals: RivalSearch,
     poll: Poll,
     /// Kept while all is well, because finding the key of an encrypted repository takes several lists.
     repository: OnceLock<Repository>,
@@ -78,7 +78,7 @@ impl Recovery {
             manifests_read_at: None,
             manifest_names: BTreeSet::new(),
             command: None,
-            successors: SuccessorSearch::default(),
+            rivals: RivalSearch::default(),
             poll: Poll::default(),
             repository: OnceLock::new(),
         }
@@ -188,14 +188,14 @@ impl Recovery {
         self.poll.is_due(&repository, &watched, MANIFESTS_INTERVAL).await
     }
 
-    /// The cluster that may have replaced the followed one. A paused restore has none, because an operator has chosen its data.
-    pub async fn successor(&mut self) -> Option<Successor> {
+    /// Describes a cluster that may have replaced the followed one. A paused restore has none, because an operator has chosen its data.
+    pub async fn rival(&mut self) -> Option<String> {
         let repository = self.repository().ok().filter(|_| !self.is_paused())?;
-        if let Err(error) = self.successors.update(&repository, &self.journal.data.history).await {
+        if let Err(error) = self.rivals.update(&repository).await {
             // The replay reports a repository that is away, and a standby may have rights only to its own cluster.
             tracing::debug!(%error, "cannot look for newer clusters in the repository");
         }
-        self.successors.found().last().copied()
+        self.rivals.found.clone()
     }
 
     /// Takes newer users from the repository, and locks the data if a backup had users that the repository lacks. After an error the
@@ -370,44 +370,50 @@ impl Recovery {
         self.unusable_wal.clone().map_or(Ok(()), |why| Err(FollowError::Unfollowable { why }))
     }
 
-    /// Applies all WAL that `engine` has, and takes a step of the `attempt`, which is `None` at first. After `None`, the caller
-    /// calls [`Recovery::replay_all`], and then this again. After a success, [`Recovery::promote`] must follow.
-    pub async fn take_over(
-        &mut self,
+    /// The run that carries `promotion` out. After its success, [`Recovery::promote`] must follow.
+    pub fn replacement(&self, promotion: Promotion) -> Result<Replacement, ReplacementError> {
+        let request = rule::Request {
+            method: RestoreMethod::Promote,
+            intent: self.journal.request.intent(promotion.intent)?,
+            accepts_loss: promotion.accepts_loss,
+            named: BTreeSet::new(),
+            has_target: self.is_paused(),
+        };
+        let repository = self.repository().map_err(|error| ReplacementError::Data(error.into()))?;
+        Ok(Replacement::new(request, repository, self.key_file.clone(), self.journal.promoted_as))
+    }
+
+    /// Applies all WAL that `engine` has. Returns the cluster that `promotion` would make of it, and what that may lack.
+    pub async fn describe(
+        &self,
         engine: &Engine,
         promotion: Promotion,
-        attempt: &mut Option<Succession>,
-        mut findings: Vec<(Kind, String)>,
-    ) -> Result<Option<SuccessionOutcome>, RestoreError> {
-        let Promotion { accepts_loss, intent, bump } = promotion;
-        let intent = self.journal.request.intent(intent)?;
+    ) -> Result<(NewCluster, Findings), RestoreError> {
         let mut wanted = self.journal.clone();
-        wanted.request.no_archive = intent == Some(Intent::Copy);
-        wanted.request.bump_revision = bump.or(wanted.request.bump_revision);
+        wanted.request.no_archive |= promotion.intent == Some(Intent::Copy);
+        wanted.request.bump_revision = promotion.bump.or(wanted.request.bump_revision);
 
+        let mut findings = Findings::new();
         if self.is_paused() && wanted.request.target == Target::End {
             let why = "the new cluster lacks whatever was archived after the restore paused";
             findings.push((Kind::Notice, why.to_owned()));
         }
-
         let repository = self.repository()?;
         if !self.is_paused() && repository.is_encrypted() && !repository.is_at(&wanted.data.settings.archive_url) {
             let why = "if \"wal receive\" writes here, only a restore with --unfinished-dir gets its last commits";
             findings.push((Kind::Notice, why.to_owned()));
         }
 
-        let order = Order { method: RestoreMethod::Promote, intent, accepts_loss, has_target: self.is_paused() };
-        let first = Succession::new(order, repository, self.key_file.clone(), self.journal.promoted_as);
-        let succession = attempt.get_or_insert(first.suspecting(self.successors.found()));
-        let stepping = async {
-            apply_all(engine).await?;
-            succession.step(describe(&wanted, engine)?, findings, |id| self.journal.remember(id, &self.data_dir)).await
-        };
-        let outcome = stepping.await;
-        outcome.map_err(|error| after_claim(error, succession))
+        apply_all(engine).await?;
+        Ok((describe(&wanted, engine)?, findings))
     }
 
-    /// Makes the data that of `new`, which [`Recovery::take_over`] has returned. The engine must be closed.
+    /// See [`PausedData::remember`](crate::replacement::PausedData::remember).
+    pub fn remember(&mut self, attempt: SystemId) -> Result<(), RestoreError> {
+        self.journal.remember(attempt, &self.data_dir)
+    }
+
+    /// Makes the data that of `new`. The engine must be closed.
     pub async fn promote(self, new: &NewCluster) -> Result<(), RestoreError> {
         let new = new.clone();
         run_blocking(move || {

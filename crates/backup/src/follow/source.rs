@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use understudy_rules::succession::RestoreMethod;
+use understudy_rules::replacement::line::Line;
 use understudy_types::{Lsn, SystemId, command_for, millis};
 
 use crate::repository::lifecycle::{LifecycleNotes, LivenessNote, SEEN_INTERVAL};
+use crate::repository::line::describe_rival;
 use crate::repository::{Repository, RepositoryError};
 use crate::restore::time_text;
-use crate::succession::describe_rival;
 
 /// A cluster without a liveness note for this long counts as gone.
 const SILENCE_MAX: Duration = SEEN_INTERVAL.saturating_mul(5);
@@ -41,7 +41,7 @@ impl Source {
 
         let rival = lifecycle.successors.all().find(|it| it.successor_kind.fences() && Some(it.system_id) != own);
         let fenced = match rival {
-            Some(rival) => Some(format!("{NOTHING_MORE}: {}", describe_rival(RestoreMethod::Promote, rival, Some(repository)).await.1)),
+            Some(rival) => Some(format!("{NOTHING_MORE}: {}", describe_rival(&Line::default(), rival.system_id))),
             None => lifecycle.successors.replacement().map(|_| {
                 let promote = command_for(repository.system_id(), "promote --replace");
                 format!("the promotion of this standby has fenced the followed cluster, but has not ended; repeat: {promote}")

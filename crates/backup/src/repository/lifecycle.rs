@@ -7,6 +7,9 @@
 //! fate/SYSTEM_ID.answered   the primary has read the claim of that cluster, and refuses writes
 //! fate/SYSTEM_ID.final      its last position, which is archived
 //! fate/SYSTEM_ID.KIND       that cluster was made from this one; with `replaces`, this is its claim
+//! fate/SYSTEM_ID.descends   that cluster reads this directory for the claims on itself
+//! fate/SYSTEM_ID.unfences   this cluster has begun to dismiss that one
+//! fate/ID.OTHER.KIND        the note OTHER.KIND of cluster ID, which was made from this one; releases before 0.8.0 ignore it
 //! alive/note.json           the last liveness note of the primary, or where the archive has moved
 //! ```
 //!
@@ -24,6 +27,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use understudy_rules::lifecycle::{Predecessor, Successor, SuccessorKind, Successors};
+use understudy_rules::replacement::line::{Line, Note, NoteKind};
 use understudy_rules::settings::Settings;
 use understudy_types::{Lsn, NodeId, Position, RepositoryUrl, SystemId, quoted};
 
@@ -45,6 +49,14 @@ const ENDED: &str = "ended";
 const OUTCOME: &str = "outcome";
 const ANSWERED: &str = "answered";
 const FINAL: &str = "final";
+/// The first word of each kind is the one that is written.
+const LINE_NOTES: [(NoteKind, &str); 5] = [
+    (NoteKind::Origin, "descends"),
+    (NoteKind::Claim, SuccessorKind::Replaces.as_str()),
+    (NoteKind::Claim, SuccessorKind::Recovered.as_str()),
+    (NoteKind::Unfence, "unfences"),
+    (NoteKind::Dismissal, SuccessorKind::Dismissed.as_str()),
+];
 
 /// Why a primary stops its writes, archives the rest, and records its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,6 +79,8 @@ impl EndReason {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LifecycleNotes {
     pub successors: Successors,
+    /// What this directory adds to the [`Line`].
+    pub line: BTreeSet<Note>,
     /// The number of the last demotion.
     pub demotion: Option<u64>,
     /// The clusters whose claims the primary has answered.
@@ -99,6 +113,9 @@ pub struct LivenessNote {
     /// Those that a new cluster would take. `None` before 0.4.0.
     #[serde(default)]
     pub settings: Option<Settings>,
+    /// The cluster was made with `--copy`, so it is no rival of its original.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_copy: bool,
 }
 
 impl LivenessNote {
@@ -136,6 +153,7 @@ impl Repository {
         let mut lifecycle = LifecycleNotes::default();
         let mut last_ended = None;
         for object in self.list("fate", None).await? {
+            lifecycle.line.extend(self.parse_note(&object.name));
             let Some((subject, kind)) = object.name.split_once('.') else { continue };
             let number = subject.parse::<u64>().ok();
             match kind {
@@ -157,6 +175,22 @@ impl Repository {
         lifecycle.demotion = lifecycle.demotion.max(last_ended).max(lifecycle.decided);
         lifecycle.ended.extend(last_ended.map(EndReason::Demotion));
         Ok(lifecycle)
+    }
+
+    fn parse_note(&self, name: &str) -> Option<Note> {
+        let (ids, word) = name.rsplit_once('.')?;
+        let (kind, _) = LINE_NOTES.into_iter().find(|(_, known)| *known == word)?;
+        let (cluster, other) = match ids.split_once('.') {
+            Some((cluster, other)) => (cluster.parse().ok()?, other),
+            None => (self.system_id, ids),
+        };
+        Some(Note { kind, cluster, other: other.parse().ok()?, directory: self.system_id })
+    }
+
+    pub(super) async fn put_note(&self, note: &Note) -> Result<(), RepositoryError> {
+        let (_, word) = LINE_NOTES.into_iter().find(|(kind, _)| *kind == note.kind).expect("each kind has a word");
+        let cluster = if note.cluster == self.system_id { String::new() } else { format!("{}.", note.cluster) };
+        self.create_note(&format!("{cluster}{}.{word}", note.other), ()).await
     }
 
     /// A successor of which this repository tells.
@@ -235,7 +269,7 @@ impl Repository {
         self.impatiently(claiming).await.map_err(|error| error.to_string())?
     }
 
-    pub(crate) fn is_at(&self, url: &str) -> bool {
+    pub fn is_at(&self, url: &str) -> bool {
         url.parse::<RepositoryUrl>().is_ok_and(|url| url.to_string() == self.url())
     }
 
@@ -376,21 +410,37 @@ pub async fn announce(
     outcome
 }
 
-/// The clusters that may be used in place of `own`: its predecessor, if that has dismissed it, and others that have replaced the
-/// predecessor, too. Only an operator knows which one counts, so they fence nobody.
+/// What the directory of `predecessor` says about `own`. Only a claim that names `own` fences it. The predecessor, if that has
+/// dismissed `own`, and other replacements that nobody has fenced are only reported, because only an operator knows which one counts.
 pub async fn rivals(
     predecessor: &Predecessor,
     own: SystemId,
     key_file: Option<&Path>,
 ) -> Result<Vec<Successor>, RepositoryError> {
-    let Some(url) = predecessor.repositories.first() else { return Ok(Vec::new()) };
-    let repository = open(predecessor, url, key_file)?;
-    let successors = repository.lifecycle().await?.successors;
+    let Some(repository) = repository_of_predecessor(predecessor, key_file)? else { return Ok(Vec::new()) };
+    let LifecycleNotes { successors, line: notes, .. } = repository.lifecycle().await?;
+    let line = Line { notes, ..Line::default() };
+    let mut found = Vec::from_iter(line.fences_of(own).into_iter().map(|it| (it, SuccessorKind::Replaces)));
 
-    let siblings =
-        successors.all().filter(|it| it.successor_kind.fences() && it.system_id != own).map(|it| it.system_id);
-    let revived = successors.is_dismissed(own).then_some(predecessor.system_id);
-    Ok(siblings.chain(revived).map(|rival| repository.successor(rival, SuccessorKind::Promoted)).collect())
+    for sibling in line.fences_of(predecessor.system_id) {
+        // A server may have no rights to the directory of that cluster.
+        let is_replaced = async || {
+            repository.of_other(sibling).lifecycle().await.is_ok_and(|it| it.successors.replacement().is_some())
+        };
+        if sibling != own && line.fences_of(sibling).is_empty() && !is_replaced().await {
+            found.push((sibling, SuccessorKind::Promoted));
+        }
+    }
+    found.extend(successors.is_dismissed(own).then_some((predecessor.system_id, SuccessorKind::Promoted)));
+    Ok(found.into_iter().map(|(rival, successor_kind)| repository.successor(rival, successor_kind)).collect())
+}
+
+/// The repository that has the claim on `predecessor`; `None` if there is none.
+pub fn repository_of_predecessor(
+    predecessor: &Predecessor,
+    key_file: Option<&Path>,
+) -> Result<Option<Repository>, RepositoryError> {
+    predecessor.repositories.first().map(|url| open(predecessor, url, key_file)).transpose()
 }
 
 fn open(predecessor: &Predecessor, url: &str, key_file: Option<&Path>) -> Result<Repository, RepositoryError> {
@@ -464,7 +514,17 @@ mod tests {
             announce(&predecessor, cluster, None).await.unwrap();
             let found = rivals(&predecessor, own, None).await.unwrap();
             assert_eq!(found.iter().map(|rival| rival.system_id).collect::<Vec<_>>(), expected);
+            assert!(found.iter().all(|rival| !rival.successor_kind.fences()));
         }
+
+        let repository = repository_of_predecessor(&predecessor, None).unwrap().unwrap();
+        repository
+            .put_note(&Note { kind: NoteKind::Claim, cluster: own, other: second, directory: old })
+            .await
+            .unwrap();
+        let found = rivals(&predecessor, own, None).await.unwrap();
+        assert_eq!(found[0], repository.successor(second, SuccessorKind::Replaces));
+        assert_eq!(rivals(&predecessor, second, None).await.unwrap(), []);
     }
 
     #[tokio::test]

@@ -54,7 +54,10 @@ fn is_object(parts: &[&str]) -> bool {
         (["backups"], "json") | (["checks"], "doubted") => is_backup_id(stem),
         (["checks"], "damaged") => is_digest(stem) || is_segment_file_name(stem),
         // A later release may add kinds of notes.
-        (["fate"], kind) => (is_number(stem) || is_lower_hex(stem, 16)) && is_word(kind),
+        (["fate"], rest) => match rest.split_once('.') {
+            Some((other, kind)) => is_lower_hex(stem, 16) && is_lower_hex(other, 16) && is_word(kind),
+            None => (is_number(stem) || is_lower_hex(stem, 16)) && is_word(rest),
+        },
         (["holds"], "json") => stem.split_once('-').is_some_and(|(id, number)| is_backup_id(id) && is_number(number)),
         (["objects", prefix], "zst") => is_digest(stem) && stem[..2] == **prefix,
         (["wal"], "history") => is_timeline(stem),
@@ -140,6 +143,7 @@ mod tests {
             "alive/note.json",
             "fate/41.seen",
             "fate/00000000000000ab.replaces",
+            "fate/00000000000000ab.00000000000000cd.replaces",
             "holds/20261217T071500Z-1797491700000000.json",
             "wal/0000000A.history",
             "wal/00000002/00000002000000000000000A.zst",

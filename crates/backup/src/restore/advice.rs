@@ -1,6 +1,6 @@
 //! The advice of a restore that cannot reach its target. It leads to all that the repository can give, and says where that ends.
 
-use understudy_rules::succession::RestoreMethod;
+use understudy_rules::replacement::RestoreMethod;
 use understudy_types::Lsn;
 
 use super::plan::{Plan, plan};

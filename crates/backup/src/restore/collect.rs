@@ -6,7 +6,7 @@
 use std::cell::Cell;
 use std::path::Path;
 
-use understudy_rules::succession::Intent;
+use understudy_rules::replacement::Intent;
 use understudy_types::FileError;
 use understudy_types::Lsn;
 use understudy_types::data_dir::FETCHED_WAL;

@@ -13,8 +13,8 @@ use crate::lock::LockError;
 use crate::new_cluster::NewClusterError;
 pub use crate::reading::ReachableEnd;
 use crate::reading::{ArchiveEnd, ArchiveError};
+use crate::replacement::ReplacementError;
 use crate::repository::{Conflict, RepositoryError};
-use crate::succession::SuccessionError;
 
 /// Why the archive ends before a target, and what helps.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -35,7 +35,7 @@ const SWITCH_ADVICE: &str = "if the cluster still runs and its WAL comes here, u
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error(transparent)]
-    Succession(#[from] SuccessionError),
+    Replacement(#[from] ReplacementError),
     #[error(transparent)]
     Repository(#[from] RepositoryError),
     /// Never [`ArchiveError::Repository`], which becomes [`RestoreError::Repository`].

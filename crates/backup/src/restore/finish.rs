@@ -1,19 +1,19 @@
-//! The end of a restore: replays what was archived meanwhile, settles with the old cluster, and makes the new one.
+//! The end of a restore: replays what was archived meanwhile, and makes the new cluster.
 
 use std::path::Path;
 
 use tokio::sync::watch;
 use understudy_rules::access::Access;
-use understudy_rules::succession::{Kind, LOOKS_MAX, still_growing};
-use understudy_types::run_blocking;
+use understudy_rules::replacement::Kind;
 use understudy_types::text::with_causes;
+use understudy_types::{SystemId, run_blocking};
 
 use super::collect::{Answers, fetch_later};
 use super::journal::{Journal, Stage, remove_journal, write_journal};
 use super::plan::{Plan, plan};
 use super::{Leftovers, Phase, Request, RestoreError, RestoreProgress, TargetAction, recover, users};
 use crate::new_cluster::{self, NewCluster};
-use crate::succession::Succession;
+use crate::replacement::{CaughtUp, Claim, DataError, LocalEvidence, PausedData};
 
 /// Data that has reached the end of its plan.
 pub(super) struct ReplayedData<'a> {
@@ -49,61 +49,40 @@ pub(super) async fn renew(
     Ok(has_more)
 }
 
+impl PausedData for ReplayedData<'_> {
+    async fn catch_up(&mut self) -> Result<CaughtUp, DataError> {
+        let end = self.cluster.end;
+        let mut evidence = LocalEvidence::default();
+        match self.find_more_wal().await {
+            Ok(true) => {
+                write_journal(self.data_dir, &self.journal)?;
+                (self.cluster, self.leftovers) =
+                    recover(&self.plan, &self.journal, self.data_dir, self.progress).await?;
+            }
+            Ok(false) => {}
+            Err(error) => {
+                let why = format!("the archive cannot be replayed after {end}: {}", with_causes(&error));
+                evidence.findings.push((Kind::LaterCommits, why));
+            }
+        }
+        Ok(CaughtUp { cluster: self.cluster.clone(), has_grown: self.cluster.end != end, evidence })
+    }
+
+    fn remember(&mut self, attempt: SystemId) -> Result<(), DataError> {
+        Ok(self.journal.remember(attempt, self.data_dir)?)
+    }
+
+    fn show_claim(&mut self, claim: Claim) {
+        self.progress.send_replace(RestoreProgress { phase: Phase::Claimed(claim), ..RestoreProgress::default() });
+    }
+}
+
 impl ReplayedData<'_> {
-    /// Returns whether the old cluster stays out, and the new one has all its commits.
-    pub async fn settle(&mut self, succession: &mut Succession) -> Result<bool, RestoreError> {
-        loop {
-            self.show(succession);
-            let findings = Vec::from_iter(self.look_again().await?);
-            let remember = |id| self.journal.remember(id, self.data_dir);
-            let settled = succession.step(self.cluster.clone(), findings, remember).await?;
-            self.show(succession);
-
-            if let Some(settled) = settled {
-                self.cluster = settled.cluster;
-                self.plan.warnings.extend(settled.warnings.into_iter().map(|(_, text)| text));
-                return Ok(settled.is_complete);
-            }
-            while !succession.is_due().await {}
+    /// Returns whether the archive has WAL after the data that the request wants.
+    async fn find_more_wal(&mut self) -> Result<bool, RestoreError> {
+        if self.request.has_target() {
+            return Ok(false);
         }
-    }
-
-    fn show(&self, succession: &Succession) {
-        let phase = succession.claim().map_or(Phase::Finishing, Phase::Claimed);
-        self.progress.send_replace(RestoreProgress { phase, ..RestoreProgress::default() });
-    }
-
-    /// Replays what was archived since the last look. Returns why the repository may still hold more.
-    async fn look_again(&mut self) -> Result<Option<(Kind, String)>, RestoreError> {
-        let order = self.request.order(TargetAction::Promote);
-        if order.has_target {
-            return Ok(None);
-        }
-
-        for _ in 0..LOOKS_MAX {
-            let end = self.cluster.end;
-            match self.look().await {
-                Ok(true) => {
-                    write_journal(self.data_dir, &self.journal)?;
-                    (self.cluster, self.leftovers) =
-                        recover(&self.plan, &self.journal, self.data_dir, self.progress).await?;
-                }
-                Ok(false) => {}
-                Err(error) => {
-                    let kind = if order.takes_over() { Kind::Unreplayed } else { Kind::Outdated };
-                    let why = format!("the archive cannot be replayed after {end}: {}", with_causes(&error));
-                    return Ok(Some((kind, why)));
-                }
-            }
-            if self.cluster.end == end {
-                return Ok(None);
-            }
-        }
-        Ok(Some(still_growing(self.cluster.end)))
-    }
-
-    /// Returns whether the archive has WAL after the data.
-    async fn look(&mut self) -> Result<bool, RestoreError> {
         let end = self.cluster.end.lsn;
         fetch_later(&self.plan.repository, self.request, self.data_dir, Some(end), &mut self.answers).await?;
         renew(&mut self.plan, &mut self.journal, self.request, &self.cluster).await

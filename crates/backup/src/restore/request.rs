@@ -1,15 +1,16 @@
 //! What a restore is asked for, and the part of that which its journal keeps.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use understudy_rules::succession::{Intent, Order, RestoreMethod};
+use understudy_rules::replacement::{self as rule, Intent, RestoreMethod};
 use understudy_types::{NodeName, RevisionBump, SystemId, TimelineId};
 
 use super::target::Target;
 use crate::reading::surviving::is_wal_directory;
+use crate::replacement::ReplacementError;
 use crate::repository::{Encryption, Repository, RepositoryError};
-use crate::succession::SuccessionError;
 
 /// Which timelines a restore follows after the backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,8 +47,10 @@ pub struct Request {
     /// The directory `wal/` of a node, or that of [`Repository::with_unfinished_dir`].
     pub unfinished_dir: Option<PathBuf>,
     pub intent: Option<Intent>,
-    /// A replacement does not wait for the last commits of the old cluster.
+    /// The consent of the operator. A replacement then does not wait for the last commits of the old cluster.
     pub accepts_loss: bool,
+    /// The setting `restore_fence`.
+    pub fence: BTreeSet<SystemId>,
     /// The command `restore`, or the setting `restore_from`.
     pub method: RestoreMethod,
     /// `None` if the revisions of the new cluster come from the clock.
@@ -70,6 +73,7 @@ impl Request {
             unfinished_dir: None,
             intent: None,
             accepts_loss: false,
+            fence: BTreeSet::new(),
             method: RestoreMethod::Restore,
             bump_revision: None,
         }
@@ -81,13 +85,18 @@ impl Request {
         StoredRequest { url, system_id, target, exclusive, timeline, archive_of, no_archive, bump_revision }
     }
 
-    pub(super) fn order(&self, then: TargetAction) -> Order {
-        Order {
+    pub(super) fn has_target(&self) -> bool {
+        self.target != Target::End || self.timeline != FollowedTimeline::Latest
+    }
+
+    pub(super) fn for_rule(&self, then: TargetAction) -> rule::Request {
+        rule::Request {
             method: self.method,
             // Until its promotion, a paused restore affects nobody.
             intent: if then == TargetAction::Pause { Some(Intent::Copy) } else { self.intent },
             accepts_loss: self.accepts_loss,
-            has_target: self.target != Target::End || self.timeline != FollowedTimeline::Latest,
+            named: self.fence.clone(),
+            has_target: self.has_target(),
         }
     }
 
@@ -133,10 +142,10 @@ pub(crate) struct StoredRequest {
 
 impl StoredRequest {
     /// The intent of a later command. A copy does not begin to archive because that command lacks the option.
-    pub fn intent(&self, given: Option<Intent>) -> Result<Option<Intent>, SuccessionError> {
+    pub fn intent(&self, given: Option<Intent>) -> Result<Option<Intent>, ReplacementError> {
         match (self.no_archive, given) {
             (false, _) => Ok(given),
-            (true, Some(Intent::Replace)) => Err(SuccessionError::CopyReplaces),
+            (true, Some(Intent::Replace)) => Err(ReplacementError::CopyReplaces),
             (true, Some(Intent::Copy) | None) => Ok(Some(Intent::Copy)),
         }
     }

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use futures::StreamExt;
 use understudy_engine::{Clock, SystemClock};
+use understudy_rules::replacement::RestoreMethod;
 use understudy_rules::state::HistoryEntry;
-use understudy_rules::succession::RestoreMethod;
 use understudy_types::Lsn;
 use understudy_wal::Record;
 

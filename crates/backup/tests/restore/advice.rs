@@ -4,8 +4,8 @@ use std::fs;
 
 use tokio::sync::watch;
 use understudy_backup::restore::{Request, RestoreError, RestoreReport, Target, TargetAction, dry_run, restore};
+use understudy_rules::replacement::RestoreMethod;
 use understudy_rules::settings::ArchiveMode;
-use understudy_rules::succession::RestoreMethod;
 use understudy_types::{Lsn, TimelineId};
 
 use crate::cluster::copy_of;

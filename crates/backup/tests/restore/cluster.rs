@@ -17,9 +17,9 @@ use understudy_backup::seed::digest::{Algorithm, hash_file};
 use understudy_backup::seed::manifest::FileEntry;
 use understudy_backup::wal_copy::{WalReceiver, begin, send_wal};
 use understudy_engine::{Action, Clock, Engine, EngineConfig, Hold, SystemClock, Write};
+use understudy_rules::replacement::Intent;
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{HistoryEntry, timeline_history};
-use understudy_rules::succession::Intent;
 use understudy_store::{KeyRange, PageLimit, RocksConfig, RocksStore, checkpoint_files};
 use understudy_testkit::clock::TestClock;
 use understudy_types::{

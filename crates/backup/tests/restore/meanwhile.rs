@@ -9,7 +9,7 @@ use understudy_backup::restore::{
     Phase, Request, RestoreError, RestoreProgress, RestoreReport, TargetAction, dry_run, restore,
 };
 use understudy_rules::lifecycle::SuccessorKind;
-use understudy_rules::succession::{Intent, RestoreMethod};
+use understudy_rules::replacement::{Intent, RestoreMethod};
 use understudy_types::SystemId;
 
 use crate::cluster::copy_of;
@@ -161,6 +161,7 @@ async fn after_a_lifted_fence_only_a_new_command_fences_again() {
         let error = outcome.unwrap_err().to_string();
         assert!(error.contains("lifted the fence"), "{error}");
     }
+    let automatic = Request { accepts_loss: true, ..automatic.clone() };
     let retry = restore(&automatic, TargetAction::Promote, dir.path(), &progress).await;
     assert!(retry.unwrap_err().to_string().contains("dismissed the earlier attempt"));
     assert!(!is_fenced().await);
@@ -183,18 +184,15 @@ async fn a_server_refuses_a_second_replacement_before_the_download_and_the_dry_r
 
     let dir = tempfile::tempdir().unwrap();
     let progress = watch::Sender::default();
-    let error =
-        restore(&request(RestoreMethod::RestoreFrom), TargetAction::Promote, dir.path(), &progress).await.unwrap_err();
-    assert!(error.to_string().ends_with("set restore_allow_data_loss"), "{error}");
+    let standing = Request { accepts_loss: true, ..request(RestoreMethod::RestoreFrom) };
+    let error = restore(&standing, TargetAction::Promote, dir.path(), &progress).await.unwrap_err();
+    assert!(error.to_string().ends_with(&format!("set restore_fence={first}")), "{error}");
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
-    restore(
-        &Request { accepts_loss: true, ..request(RestoreMethod::RestoreFrom) },
-        TargetAction::Promote,
-        dir.path(),
-        &progress,
-    )
-    .await
-    .unwrap();
+
+    let named = Request { fence: [first].into(), ..standing };
+    let new = restore(&named, TargetAction::Promote, dir.path(), &progress).await.unwrap().cluster.system_id;
+    let notes = cluster.repository.of_other(first).lifecycle().await.unwrap();
+    assert_eq!(notes.successors.replacement().unwrap().system_id, new);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -205,9 +203,8 @@ async fn the_promotion_of_a_paused_restore_without_a_target_warns_of_later_wal()
     archive_more(&mut cluster).await;
 
     let engine = open_data(dir.path()).await;
-    let mut paused = Recovery::find(dir.path()).unwrap();
-    let settled = paused.take_over(&engine, Default::default(), &mut None, Vec::new()).await.unwrap().unwrap();
-    assert!(settled.warnings.iter().any(|(_, text)| text.contains("archived after")), "{settled:?}");
+    let (_, findings) = Recovery::find(dir.path()).unwrap().describe(&engine, Default::default()).await.unwrap();
+    assert!(findings.iter().any(|(_, text)| text.contains("archived after")), "{findings:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use tokio::sync::watch;
 use understudy_backup::restore::{
     FollowedTimeline, Request, RestoreError, ShortArchive, Target, TargetAction, WalEnd, dry_run, restore,
 };
-use understudy_rules::succession::Intent;
+use understudy_rules::replacement::Intent;
 use understudy_types::TimelineId;
 
 use crate::cluster::Cluster;

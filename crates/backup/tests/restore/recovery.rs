@@ -9,7 +9,7 @@ use understudy_backup::follow::{FollowError, ReplayEnd};
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::restore::{Request, RestoreError, RestoreProgress, Target, TargetAction, restore};
 use understudy_engine::{Engine, SystemClock};
-use understudy_rules::succession::Intent;
+use understudy_rules::replacement::Intent;
 use understudy_types::{SystemId, TimelineId};
 
 use crate::cluster::copy_of;
@@ -110,7 +110,7 @@ async fn a_standby_follows_the_archive_through_failovers_until_it_is_promoted() 
     recovery.follow(&cluster.url(), Some(SYSTEM)).await.unwrap();
 
     let drill = Promotion { intent: Some(Intent::Copy), ..Promotion::default() };
-    let new = recovery.take_over(&engine, drill, &mut None, Vec::new()).await.unwrap().unwrap().cluster;
+    let new = recovery.describe(&engine, drill).await.unwrap().0;
     assert_eq!(new.old_system_id, SYSTEM);
     let expected = read(&engine);
     tokio::task::spawn_blocking(move || engine.stop().unwrap()).await.unwrap();

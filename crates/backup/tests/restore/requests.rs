@@ -6,7 +6,7 @@ use std::mem::MaybeUninit;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use tokio::sync::watch;
 use understudy_backup::restore::{Request, TargetAction, restore};
-use understudy_rules::succession::Intent;
+use understudy_rules::replacement::Intent;
 
 use crate::cluster::Cluster;
 use crate::cluster::copy_of;

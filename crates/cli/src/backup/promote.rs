@@ -1,4 +1,4 @@
-//! `understudy promote`: makes restored data, or that of a standby of an archive, a cluster of its own.
+//! `understudy promote`: makes a paused restore, a standby of an archive or a spare a cluster of its own.
 
 use std::convert::Infallible;
 use std::time::Duration;

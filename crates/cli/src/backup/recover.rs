@@ -7,7 +7,7 @@ use serde_json::json;
 use understudy_api::convert::timestamp_from_micros;
 use understudy_backup::salvage::intact::IntactPart;
 use understudy_net::tls::TlsFiles;
-use understudy_rules::succession::{Intent, Order, RestoreMethod};
+use understudy_rules::replacement::{Intent, Request, RestoreMethod};
 use understudy_server::config::find_certificates;
 use understudy_server::recover::{ArchiveGain, Preview, RecoveryReport, Survivor};
 use understudy_types::data_dir::IDENTITY;
@@ -154,12 +154,17 @@ pub async fn run(args: RecoverArgs, global: &Global) -> anyhow::Result<Report> {
         restore: restore_command(&survivor, system_id, intent),
         with_wal: wal_dir.map(|dir| format!(" --unfinished-dir {dir}")).unwrap_or_default(),
     };
-    let order =
-        Order { method: RestoreMethod::Recover, intent, accepts_loss: args.intent.allow_data_loss, has_target: false };
-    let decided = survivor.check(order).await;
+    let request = Request {
+        method: RestoreMethod::Recover,
+        intent,
+        accepts_loss: args.intent.allow_data_loss,
+        named: Default::default(),
+        has_target: false,
+    };
+    let decided = survivor.check(&request).await;
     if args.yes {
         decided?;
-        recover(survivor, facts, &args, order).await
+        recover(survivor, facts, &args, &request).await
     } else {
         let warnings = decided.unwrap_or_else(|why| vec![format!("--yes would be refused: {why}")]);
         losses(false, &warnings).lines().for_each(print_note);
@@ -237,8 +242,8 @@ async fn preview(survivor: &Survivor, facts: &Facts, dir: &str, args: &RecoverAr
     Report::new(text, json)
 }
 
-async fn recover(survivor: Survivor, facts: Facts, args: &RecoverArgs, order: Order) -> anyhow::Result<Report> {
-    let recovered = survivor.recover(order, args.revisions.bump_revision, print_note).await;
+async fn recover(survivor: Survivor, facts: Facts, args: &RecoverArgs, request: &Request) -> anyhow::Result<Report> {
+    let recovered = survivor.recover(request, args.revisions.bump_revision, print_note).await;
     let recovered = recovered.map_err(|error| match facts.restore_with_wal() {
         Some(restore) => {
             let error = understudy_types::text::with_causes(&error);

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use understudy_backup::restore::{
     FollowedTimeline, Phase, Request, RestoreProgress, RestoreReport, Target, TargetAction, dry_run, restore, time_text,
 };
-use understudy_rules::succession::RestoreMethod;
+use understudy_rules::replacement::RestoreMethod;
 use understudy_types::keyword::spells;
 use understudy_types::{Lsn, TimelineId, WatchReceiverExt};
 
@@ -117,6 +117,7 @@ impl RestoreArgs {
             unfinished_dir: self.unfinished_dir.clone(),
             intent: self.intent.get(),
             accepts_loss: self.intent.allow_data_loss,
+            fence: Default::default(),
             method: RestoreMethod::Restore,
             bump_revision: self.revisions.bump_revision,
         }

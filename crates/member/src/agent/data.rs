@@ -205,6 +205,22 @@ impl Agent {
         });
     }
 
+    /// Closes the data after the agent has ended, for a spare that takes over.
+    pub(crate) async fn close_data(&mut self) -> Result<(), NodeError> {
+        let not_open =
+            || NodeError::Failed("its data is not open; stop the server, and use recover --replace".to_owned());
+        let Data { engine, store_in_use } = self.storage.close().ok_or_else(not_open)?;
+        self.node.upstream.clear_source();
+        self.node.view.send_modify(|view| {
+            let view = Arc::make_mut(view);
+            view.engine = None;
+            view.waiting_for = Some("this spare has left its cluster, and takes over".to_owned());
+        });
+        self.repair.release_wal();
+        self.archiving.close();
+        close(engine, store_in_use).await
+    }
+
     /// There must be no election, and no action.
     fn may_swap_data(&self) -> bool {
         let is_at_rest = !self.tasks.is_busy() && matches!(self.role, Role::Idle);

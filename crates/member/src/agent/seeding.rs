@@ -358,6 +358,11 @@ impl Repair {
         self.postponed = None;
         self.reseeded = self.seeding.take().and_then(|seeding| seeding.order).or(self.reseeded);
         self.seeded_from = Some(seeded.at.lsn);
+        self.release_wal();
+    }
+
+    /// The data is about to be closed.
+    pub fn release_wal(&mut self) {
         self.wal_holds.clear();
     }
 

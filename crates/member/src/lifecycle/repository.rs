@@ -22,6 +22,7 @@ use crate::view::NodeView;
 
 /// How long after a start writes wait for the first answer of the repository.
 const FIRST_READ_MAX: Duration = Duration::from_secs(2);
+const FIRST_NOTE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a primary tries to tell the old repository that the archive has moved.
 const MOVE_NOTE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// A successor without a liveness note for this long was probably a drill. Clocks may differ.
@@ -29,12 +30,17 @@ const SILENCE_MS_MAX: i64 = 30 * 60 * 1_000;
 
 pub(super) fn spawn(node: &Arc<NodeHandles>) {
     let stop = || node.stop.clone();
-    if let Some(repository) = repository_of(node, &node.control.state().get().state).filter(|_| !node.is_new) {
+    let state = &node.control.state().get().state;
+    let own = repository_of(node, state).filter(|_| !node.is_new);
+    if own.is_some() || state.predecessor.as_ref().is_some_and(|it| !it.repositories.is_empty()) {
         node.mesh.lifecycle.own_fence.send_replace(Some(Fence::Starting));
-        tokio::spawn(read_first(Arc::clone(node), repository));
+        tokio::spawn(read_first(Arc::clone(node), own));
     }
     tokio::spawn(stop().run_until_cancelled_owned(keep_current(Arc::clone(node))));
     tokio::spawn(stop().run_until_cancelled_owned(tell_predecessor(Arc::clone(node))));
+    if state.predecessor.is_some() {
+        tokio::spawn(stop().run_until_cancelled_owned(read_claims_beside_predecessor(Arc::clone(node))));
+    }
     tokio::spawn(stop().run_until_cancelled_owned(report_rivals(Arc::clone(node))));
     tokio::spawn(stop().run_until_cancelled_owned(overlap::follow_moves(Arc::clone(node))));
     tokio::spawn(stop().run_until_cancelled_owned(ending::complete_endings(Arc::clone(node))));
@@ -45,12 +51,43 @@ pub(super) fn repository_of(node: &NodeHandles, state: &ClusterState) -> Option<
     Repository::of_state(state, node.config.archive_key_file.as_deref()).ok()
 }
 
-/// A site that returns should not accept a single write.
-async fn read_first(node: Arc<NodeHandles>, repository: Repository) {
-    if let Ok(Ok(lifecycle)) = timeout(FIRST_READ_MAX, repository.lifecycle()).await {
-        node.mesh.lifecycle.learn(lifecycle.successors.all());
-    }
+/// A site that returns should not accept a single write, and neither should a new cluster that was replaced before its first start.
+async fn read_first(node: Arc<NodeHandles>, own: Option<Repository>) {
+    let reading_own = async {
+        if let Some(repository) = own
+            && let Ok(lifecycle) = repository.lifecycle().await
+        {
+            node.mesh.lifecycle.learn(lifecycle.successors.all());
+        }
+    };
+    timeout(FIRST_READ_MAX, futures::future::join(reading_own, read_predecessor(&node))).await.ok();
     node.mesh.lifecycle.own_fence.send_modify(|fence| drop(fence.take_if(|fence| *fence == Fence::Starting)));
+}
+
+/// Learns what the directory of the predecessor says about this cluster, and returns it; `None` if that is not known.
+async fn read_predecessor(node: &NodeHandles) -> Option<Vec<Successor>> {
+    let state = &node.control.state().get().state;
+    let predecessor = state.predecessor.as_ref().filter(|it| it.successor_kind.is_some())?;
+    let reading = rivals(predecessor, state.system_id, node.config.archive_key_file.as_deref());
+    let found = timeout(READ_INTERVAL, reading).await.ok()?.ok()?;
+    node.mesh.lifecycle.learn(&found);
+    Some(found)
+}
+
+/// Reads the claims that cannot reach the cluster's own directory, because that is elsewhere, or may not exist yet.
+async fn read_claims_beside_predecessor(node: Arc<NodeHandles>) {
+    let began = Instant::now();
+    loop {
+        sleep(READ_INTERVAL).await;
+        let is_due = |view: &NodeView| {
+            let shared = view.cluster.predecessor.as_ref().and_then(|it| it.repositories.first());
+            let archives_there = shared == Some(&view.cluster.settings.archive_url) && began.elapsed() > SEEN_INTERVAL;
+            view.primary_of.is_some() && !archives_there
+        };
+        if node.view.with(|view| is_due(view)) {
+            read_predecessor(&node).await;
+        }
+    }
 }
 
 /// Tells the predecessor of this cluster, whose repository may have been away with its site.
@@ -73,14 +110,7 @@ async fn report_rivals(node: Arc<NodeHandles>) {
     let mut declared = Vec::new();
     loop {
         let state = &node.control.state().get().state;
-        if let Some(predecessor) = state.predecessor.as_ref().filter(|it| it.successor_kind.is_some())
-            && let Ok(Ok(found)) =
-                timeout(READ_INTERVAL, rivals(predecessor, state.system_id, node.config.archive_key_file.as_deref()))
-                    .await
-        {
-            node.mesh.lifecycle.learn(&found);
-            declared = found;
-        }
+        declared = read_predecessor(&node).await.unwrap_or(declared);
 
         let mut problems = Vec::new();
         let mut silent = Vec::new();
@@ -127,22 +157,6 @@ pub async fn learn_heirs(
     Ok(())
 }
 
-/// Records in the repository, if the cluster has one, that an operator lets it go on in spite of `dismissed`.
-pub async fn note_dismissal(node: &NodeHandles, dismissed: SystemId) -> Result<(), RepositoryError> {
-    let state = &node.control.state().get().state;
-    if state.settings.archive_url.is_empty() {
-        return Ok(());
-    }
-
-    let repository = Repository::of_state(state, node.config.archive_key_file.as_deref())?;
-    let noting = async {
-        // A clone must not speak for the cluster.
-        repository.any_archive().await.check_history(&state.history).await?;
-        repository.note_successor(dismissed, SuccessorKind::Dismissed).await
-    };
-    repository.impatiently(noting).await
-}
-
 async fn keep_current(node: Arc<NodeHandles>) {
     let subject = |view: &NodeView| {
         let settings = &view.cluster.settings;
@@ -155,7 +169,8 @@ async fn keep_current(node: Arc<NodeHandles>) {
         let exchanging = async {
             let Some(repository) = &repository else { return std::future::pending().await };
             let mut last = LastExchange::default();
-            let mut read_at = Instant::now();
+            let began = Instant::now();
+            let mut read_at = began;
             loop {
                 // The archiver and the check of the repository report one that takes no writes.
                 if let Some(lifecycle) = claims::read(&node, repository, &mut read_at).await
@@ -163,7 +178,9 @@ async fn keep_current(node: Arc<NodeHandles>) {
                 {
                     tracing::debug!(%error, "cannot write the fate of the cluster");
                 }
-                sleep(READ_INTERVAL).await;
+                // Until its first liveness note, a copy that begins to archive looks like a rival of its original.
+                let is_urgent = is_copy(&state) && last.seen.is_none() && began.elapsed() < READ_INTERVAL;
+                sleep(if is_urgent { FIRST_NOTE_INTERVAL } else { READ_INTERVAL }).await;
             }
         };
         tokio::select! {
@@ -200,6 +217,10 @@ pub(super) async fn is_own(node: &NodeHandles, repository: &Repository, state: &
     archive.check_history(&state.history).await.is_ok_and(|stored| stored == state.timeline())
 }
 
+fn is_copy(state: &ClusterState) -> bool {
+    state.predecessor.as_ref().is_some_and(|predecessor| predecessor.successor_kind.is_none())
+}
+
 fn liveness_note(view: &NodeView) -> Option<LivenessNote> {
     let settings = &view.cluster.settings;
     Some(LivenessNote {
@@ -209,6 +230,7 @@ fn liveness_note(view: &NodeView) -> Option<LivenessNote> {
         archive_url: settings.archive_url.clone(),
         has_moved: false,
         settings: Some(new_cluster::settings(settings, false)),
+        is_copy: is_copy(&view.cluster),
     })
 }
 

@@ -20,6 +20,8 @@ pub struct ArchiveGain {
     pub until: Option<ReachableEnd>,
     /// Why a restore may have later commits.
     pub problem: Option<String>,
+    /// The problem is that the archive in the repository cannot be replayed to its end.
+    pub has_fault: bool,
     /// The repository shows that the cluster went on without the survivor, whether its commits can be replayed or not.
     pub is_behind: bool,
     /// The cluster may have changed its users without the survivor, and no repository has shown whether it did.
@@ -34,6 +36,9 @@ pub(super) struct OldArchive {
     /// The id and the end of the newest backup.
     backup: Option<(String, Lsn)>,
     problem: Option<String>,
+    has_repository: bool,
+    /// The cluster has opened a timeline of which the survivor does not know.
+    has_later_timeline: bool,
     /// The users in the repository, if they are newer than those of the survivor. The error is about a damaged copy.
     pub access: Result<Option<Access>, String>,
     /// See [`ArchiveGain::users_unchecked`].
@@ -47,10 +52,12 @@ impl OldArchive {
             history: state.history.clone(),
             backup: None,
             problem: None,
+            has_repository: !state.settings.archive_url.is_empty(),
+            has_later_timeline: false,
             access: Ok(None),
             users_unchecked: !state.access.is_unused(),
         };
-        if !state.settings.archive_url.is_empty() {
+        if old.has_repository {
             if let Err(error) = old.read(state, key_file).await {
                 old.problem = Some(error.to_string());
             }
@@ -95,6 +102,7 @@ impl OldArchive {
             }
             if history.len() > self.history.len() {
                 self.history = history;
+                self.has_later_timeline = true;
             }
             self.problem = self.problem.take().or(unusable_wal);
             self.archives.push(archive);
@@ -140,7 +148,8 @@ impl OldArchive {
         let end = gain.until.map_or(end, |until| until.lsn);
         let backup = self.backup.as_ref().filter(|(_, at)| *at > end);
         let backup = backup.map(|(id, at)| format!("backup {id} reaches further, up to {at}"));
-        gain.is_behind |= backup.is_some();
+        gain.is_behind |= backup.is_some() || self.has_later_timeline;
+        gain.has_fault = gain.problem.is_some() || (self.problem.is_some() && self.has_repository);
         gain.problem = gain.problem.or(self.problem.clone()).or(backup);
         (archive, gain)
     }
@@ -150,14 +159,20 @@ impl OldArchive {
         if history.len() < self.history.len() && !self.archives.is_empty() {
             let problem =
                 "this node has applied commits that a failover took back, so the archive does not fit its data";
-            return ArchiveGain { is_behind: true, problem: Some(problem.to_owned()), ..ArchiveGain::default() };
+            return ArchiveGain {
+                is_behind: true,
+                has_fault: true,
+                problem: Some(problem.to_owned()),
+                ..ArchiveGain::default()
+            };
         }
         let (archive, gain) = self.furthest(engine.wal().end().lsn, engine.wal().segment_size()).await;
         let Some(archive) = archive.filter(|_| gain.until.is_some()) else { return gain };
         let max_slot_wal_keep_size_bytes = settings.max_slot_wal_keep_size_bytes;
         engine.set_retention(RetentionSettings { max_slot_wal_keep_size_bytes, ..REPLAY_RETENTION });
         let replayed = catch_up_with_received(engine, archive.clone(), Arc::new(self.timelines())).await;
-        ArchiveGain { problem: replayed.as_ref().err().map(RestoreError::without_advice).or(gain.problem), ..gain }
+        let problem = replayed.as_ref().err().map(RestoreError::without_advice).or(gain.problem);
+        ArchiveGain { problem, has_fault: gain.has_fault || replayed.is_err(), ..gain }
     }
 }
 

@@ -5,8 +5,8 @@ use tokio::time::timeout;
 use understudy_net::tls::ServerTls;
 use understudy_net::{Dialer, Tuning};
 use understudy_rules::lifecycle::{Successor, SuccessorKind};
+use understudy_rules::replacement::Kind;
 use understudy_rules::state::{ClusterState, Member, majority};
-use understudy_rules::succession::Kind;
 use understudy_types::{NodeId, SystemId};
 
 use crate::mesh::bootstrap::identify;
@@ -57,7 +57,7 @@ impl<'a> Listeners<'a> {
         if members.len() >= needed {
             let why = format!(
                 "servers run at the addresses of {}, a majority of cluster {cluster}, which may have later commits; use \
-                 that cluster, or stop these servers, or give --copy for a drill",
+                 that cluster, or stop these servers; for a drill, use recover --copy",
                 members.join(", ")
             );
             return Some((Kind::MajorityAnswers, why));
@@ -67,7 +67,7 @@ impl<'a> Listeners<'a> {
              them, or if they use TLS, give this node's --tls-ca, --tls-cert and --tls-key to identify them",
             unidentified.join(", ")
         );
-        (members.len() + unidentified.len() >= needed).then_some((Kind::MajorityListens, why))
+        (members.len() + unidentified.len() >= needed).then_some((Kind::Unknown, why))
     }
 }
 

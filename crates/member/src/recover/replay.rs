@@ -9,7 +9,6 @@ use understudy_backup::restore::Leftovers;
 use understudy_engine::{Engine, EngineConfig, RejoinError, RetentionSettings, SystemClock};
 use understudy_rules::state::rewind::{Cause, Rewind};
 use understudy_rules::state::{HistoryEntry, timeline_history};
-use understudy_rules::succession::{Intent, Order};
 use understudy_store::{RocksConfig, RocksStore};
 use understudy_types::data_dir::STORE;
 use understudy_types::{ReplicationName, RevisionBump, SystemId, TimelineId, WatchExt, run_blocking};
@@ -34,7 +33,7 @@ impl Survivor {
     /// May be repeated, when more was archived. With a `proof`, the store is first set aside, and rebuilt from the WAL.
     pub(super) async fn replay(
         &self,
-        order: Order,
+        is_copy: bool,
         bump: Option<RevisionBump>,
         proof: Option<Proof>,
     ) -> Result<Replayed, NodeError> {
@@ -47,7 +46,7 @@ impl Survivor {
         let (rejoining, promotions) = (engine.clone(), archive.history.clone());
         let mut history = run_blocking(move || rejoin(&rejoining, promotions)).await?;
         if engine.wal().end().timeline == TimelineId::NONE {
-            return Err(NodeError::CannotRecover(no_data(self.dir.path(), &identity.name)));
+            return Err(NodeError::CannotRecover(no_data(&self.path, &identity.name)));
         }
 
         let gain = archive.replay(&engine, &history, self.settings()).await;
@@ -57,7 +56,6 @@ impl Survivor {
         run_blocking(move || applying.apply_all()).await.map_err(|error| failed(&error))?;
         let last_time_us = engine.store().last_time_us().map_err(|error| failed(&error))?.unwrap_or_default();
 
-        let is_copy = order.intent == Some(Intent::Copy);
         let catalog = engine.catalog().get();
         let kept = catalog.slots.iter().filter(|(_, slot)| !is_copy && slot.keys.is_some() && slot.lost.is_none());
         let kept_slots: Vec<ReplicationName> = kept.clone().map(|(name, _)| name.clone()).collect();
@@ -95,7 +93,7 @@ impl Survivor {
 
     /// Also returns where the store was set aside.
     async fn open_engine(&self, proof: Option<Proof>) -> Result<(Engine, Option<PathBuf>), NodeError> {
-        let path = self.dir.path().to_owned();
+        let path = self.path.clone();
         let identity = self.identity();
         let config = EngineConfig {
             segment_size: identity.segment_size,

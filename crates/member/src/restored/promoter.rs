@@ -6,8 +6,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use understudy_api::error::{Reason, RpcError};
 use understudy_backup::follow::recovery::Promotion;
-use understudy_backup::restore::RestoreError;
-use understudy_backup::succession::{SuccessionError, SuccessionOutcome};
+use understudy_backup::replacement::{Promoted, ReplacementError};
 use understudy_types::text::with_causes;
 
 /// Calls that wait for a promotion. As many again may be queued.
@@ -18,7 +17,7 @@ const PROMOTION: &str = "the promotion";
 struct Request {
     promotion: Promotion,
     deadline: Option<Instant>,
-    answer: oneshot::Sender<Result<SuccessionOutcome, RpcError>>,
+    answer: oneshot::Sender<Result<Promoted, RpcError>>,
 }
 
 impl Request {
@@ -28,7 +27,7 @@ impl Request {
     }
 }
 
-/// Asks the [task](super::RestoredNode) to promote the data. Clones ask the same task.
+/// Asks a [standby of an archive](super::RestoredNode) or a spare to promote the data. Clones ask the same task.
 #[derive(Debug, Clone)]
 pub struct Promoter(mpsc::Sender<Request>);
 
@@ -40,11 +39,7 @@ impl Promoter {
 
     /// Returns when the data belongs to the new cluster. The server then starts again, as its first member. The promotion
     /// continues if the caller stops waiting at its `deadline`, or after the claim.
-    pub async fn promote(
-        &self,
-        promotion: Promotion,
-        deadline: Option<Instant>,
-    ) -> Result<SuccessionOutcome, RpcError> {
+    pub async fn promote(&self, promotion: Promotion, deadline: Option<Instant>) -> Result<Promoted, RpcError> {
         let ended = || RpcError::not_ready(PROMOTION, "the server is stopping or starting again");
         let (answer, promoted) = oneshot::channel();
         self.0.send(Request { promotion, deadline, answer }).await.map_err(|_| ended())?;
@@ -63,7 +58,7 @@ pub(crate) struct Callers {
 
 impl Callers {
     /// The promotion to begin, if one is asked for within `time_limit`.
-    pub(super) async fn next(&mut self, time_limit: Duration) -> Option<Promotion> {
+    pub(crate) async fn next(&mut self, time_limit: Duration) -> Option<Promotion> {
         if self.waiting.is_empty() {
             self.waiting.push(timeout(time_limit, self.queue.recv()).await.ok()??);
         }
@@ -78,7 +73,7 @@ impl Callers {
     }
 
     /// Ends the running promotion if its caller has given up, and returns whether it did.
-    pub(super) fn end_if_cancelled(&mut self) -> bool {
+    pub(crate) fn end_if_cancelled(&mut self) -> bool {
         let is_cancelled = self.waiting.first().is_some_and(Request::is_cancelled);
         if is_cancelled {
             self.waiting.retain(|request| !request.is_cancelled());
@@ -86,15 +81,16 @@ impl Callers {
         is_cancelled
     }
 
-    pub(super) fn refuse(&mut self, promotion: Promotion, error: &RestoreError) {
+    pub(crate) fn refuse(&mut self, promotion: Promotion, error: &ReplacementError) {
         let why = with_causes(error);
         let after_claim = RpcError::new(Reason::Refused, format!("{PROMOTION} has failed: {why}"));
-        if matches!(error, RestoreError::Succession(SuccessionError::Lifted { .. })) {
-            self.tell_lifted(promotion, after_claim);
-        } else if matches!(error, RestoreError::Succession(SuccessionError::StaysFenced { .. })) {
-            self.tell(promotion, &after_claim);
-        } else {
-            self.tell(promotion, &RpcError::refused(PROMOTION, &why));
+        match error {
+            ReplacementError::Cancelled => {}
+            ReplacementError::Lifted { .. } => self.tell_lifted(promotion, after_claim),
+            ReplacementError::StaysFenced { .. } => _ = self.tell(promotion, &after_claim),
+            ReplacementError::CopyReplaces | ReplacementError::Refused(_) | ReplacementError::Data(_) => {
+                self.tell(promotion, &RpcError::refused(PROMOTION, &why));
+            }
         }
     }
 
@@ -137,9 +133,9 @@ impl Callers {
         self.waiting
     }
 
-    pub(super) fn succeed(self, settled: &SuccessionOutcome) {
+    pub(crate) fn succeed(self, promoted: &Promoted) {
         for request in self.into_fulfilled() {
-            if request.answer.send(Ok(settled.clone())).is_err() {
+            if request.answer.send(Ok(promoted.clone())).is_err() {
                 tracing::debug!("a client did not wait for the promotion");
             }
         }
@@ -148,7 +144,7 @@ impl Callers {
 
 #[cfg(test)]
 mod tests {
-    use understudy_rules::succession::Intent;
+    use understudy_rules::replacement::Intent;
     use understudy_types::SystemId;
 
     use super::*;
@@ -190,7 +186,7 @@ mod tests {
             call(&promoter, true).await;
         }
         let running = callers.next(TIMEOUT).await.unwrap();
-        callers.refuse(running, &SuccessionError::Lifted { old: SystemId::new(1) }.into());
+        callers.refuse(running, &ReplacementError::Lifted { old: SystemId::new(1) });
         assert_eq!(callers.next(TIMEOUT).await, None);
 
         let (answer, next) = tokio::join!(call(&promoter, true), callers.next(TIMEOUT));

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use tokio::sync::watch::Receiver;
 use understudy_backup::follow::recovery::Recovery;
 use understudy_backup::follow::source::{Source, SourceWatch};
+use understudy_backup::replacement::Claim;
 use understudy_backup::repository::Repository;
 use understudy_backup::repository::lifecycle::SEEN_INTERVAL;
 use understudy_backup::repository::poll::Poll;
-use understudy_backup::repository::successor::Successor;
-use understudy_backup::succession::Claim;
 use understudy_engine::Engine;
 use understudy_rules::health::assess::Assessment;
 use understudy_rules::health::observation::{HealthReport, NodeReport, WalReport};
@@ -59,10 +58,6 @@ impl NodeHandles {
                 state.claim = claim;
             }
         });
-    }
-
-    pub(super) fn show_successor(&self, successor: Option<Successor>) {
-        self.problems.update(Task::Identity, successor.map(|successor| successor.to_string()));
     }
 
     /// Shows what becomes of the followed cluster, also during a long replay. The replay reports a repository that is away.

@@ -1,14 +1,13 @@
 //! What a promotion tells its caller. The server starts again after it, so the file `promoted` keeps this for a repeated call.
 
-use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use understudy_backup::succession::SuccessionOutcome;
-use understudy_rules::succession::Kind;
+use understudy_backup::replacement::Promoted;
+use understudy_rules::replacement::Kind;
 use understudy_types::data_dir::PROMOTED;
 use understudy_types::text::without_credentials;
-use understudy_types::{Position, RevisionBump, SystemId};
+use understudy_types::{Position, RevisionBump, SystemId, run_blocking};
 use understudy_wal::{RealFiles, small_file};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,8 +28,8 @@ pub struct PromotionReport {
 }
 
 impl PromotionReport {
-    pub fn of(SuccessionOutcome { cluster, is_complete, mut warnings }: SuccessionOutcome) -> Self {
-        let problems = warnings.extract_if(.., |(kind, _)| matches!(kind, Kind::Unreplayed | Kind::Guess));
+    pub fn of(Promoted { cluster, is_complete, mut warnings }: Promoted) -> Self {
+        let problems = warnings.extract_if(.., |(kind, _)| *kind == Kind::Unreplayed);
         let problem = Vec::from_iter(problems.map(|(_, text)| text)).join("; ");
         Self {
             system_id: cluster.system_id,
@@ -45,9 +44,13 @@ impl PromotionReport {
         }
     }
 
-    /// Blocks on IO.
-    pub(super) fn store(&self, data_dir: &Path) -> io::Result<()> {
-        small_file::write(&RealFiles, &data_dir.join(PROMOTED), self)
+    /// Keeps the report of `promoted` for a repeated call.
+    pub(crate) async fn keep(promoted: &Promoted, data_dir: &Path) {
+        let report = Self::of(promoted.clone());
+        let path = data_dir.join(PROMOTED);
+        if let Err(error) = run_blocking(move || small_file::write(&RealFiles, &path, &report)).await {
+            tracing::warn!(%error, "cannot keep the result of the promotion for a repeated call");
+        }
     }
 
     /// `None` unless the file is whole, and tells of the promotion that has made `cluster`. Blocks on IO.

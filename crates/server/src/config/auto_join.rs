@@ -2,8 +2,8 @@
 
 use understudy_backup::restore::{Request, Target};
 use understudy_member::mesh::join::automatic::{AutoJoin, InitialRestore};
+use understudy_rules::replacement::{Intent, RestoreMethod};
 use understudy_rules::settings::SETTINGS;
-use understudy_rules::succession::{Intent, RestoreMethod};
 
 use super::{ConfigError, ServerConfig};
 
@@ -18,6 +18,7 @@ impl ServerConfig {
             ("restore_from", restores, "initial_cluster", has_list),
             ("restore_intent", self.restore_intent.is_some(), "restore_from", restores),
             ("restore_allow_data_loss", self.restore_allow_data_loss, "restore_from", restores),
+            ("restore_fence", !self.restore_fence.is_empty(), "restore_from", restores),
             ("restore_to_time", self.restore_to_time.is_some(), "restore_from", restores),
             ("restore_to_name", self.restore_to_name.is_some(), "restore_from", restores),
         ] {
@@ -60,6 +61,7 @@ impl ServerConfig {
             target: target.unwrap_or(Target::End),
             intent: if self.turns_archive_off() { Some(Intent::Copy) } else { self.restore_intent },
             accepts_loss: self.restore_allow_data_loss,
+            fence: self.restore_fence.iter().copied().collect(),
             method: RestoreMethod::RestoreFrom,
             ..Request::everything(url.to_string())
         };

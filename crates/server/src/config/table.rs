@@ -13,9 +13,9 @@ use understudy_backup::base_backup::schedule::Schedule;
 use understudy_backup::restore::time_text;
 use understudy_net::tls::TlsMode;
 use understudy_rules::access::Name;
+use understudy_rules::replacement::Intent;
 use understudy_rules::resources::memory::MEMORY_BYTES_MIN;
 use understudy_rules::settings::{self, SETTINGS, SettingError, Settings, format_bytes, parse_bytes};
-use understudy_rules::succession::Intent;
 use understudy_telemetry::parse_filter;
 use understudy_types::data_dir::IDENTITY;
 use understudy_types::keyword::choose;
@@ -284,9 +284,14 @@ server_settings! {
         |text| optional(text, |text| choose(text, &[Intent::Copy, Intent::Replace], Intent::as_str).ok_or(None)),
         |intent| intent.map_or("", Intent::as_str).to_owned();
 
-    /// With restore_from: replaces the old cluster although the new one may lack later commits, as --allow-data-loss does
+    /// With restore_from: replaces the old cluster although the new one may lack later commits, as --allow-data-loss does; fences no earlier replacement
     restore_allow_data_loss: bool = "false", Switch, "true or false",
         switch, ToString::to_string;
+
+    /// With restore_from: the earlier replacements of the old cluster that the new one fences, or whose unfence it overrides
+    restore_fence: Vec<SystemId> = "", Text, "system ids of 16 hexadecimal digits, separated by commas",
+        |text| text.split(',').map(str::trim).filter(|id| !id.is_empty()).map(plain).collect(),
+        |ids| ids.iter().map(SystemId::to_string).collect::<Vec<_>>().join(",");
 
     /// With restore_from: the time up to which commits are restored; by default all are
     restore_to_time: Option<i64> = "", Text, "a time with its zone, such as \"2026-12-17T07:15:00Z\"",

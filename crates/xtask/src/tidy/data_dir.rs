@@ -27,7 +27,9 @@ pub fn check(sources: &[Source], findings: &mut Findings) {
         let (code, _) = source.code_and_tests();
         let may_move = source.path == MOVES_FILE || !source.path.starts_with("crates/member/");
         for (line, number) in code.lines().zip(1..) {
-            if !may_move && MOVES.iter().any(|call| line.to_lowercase().contains(call)) {
+            // The name of the module `replacement` ends like that of `placement`.
+            let calls = line.to_lowercase().replace("replacement::", "");
+            if !may_move && MOVES.iter().any(|call| calls.contains(call)) {
                 findings.error(format!("{}:{number}: only {MOVES_FILE} may move or delete files", source.path));
             }
             if let Some(name) = names.iter().find(|name| line.contains(&format!(".join(\"{name}\")"))) {
