@@ -423,11 +423,12 @@ pub async fn rivals(
     let mut found = Vec::from_iter(line.fences_of(own).into_iter().map(|it| (it, SuccessorKind::Replaces)));
 
     for sibling in line.fences_of(predecessor.system_id) {
+        if sibling == own || !line.fences_of(sibling).is_empty() {
+            continue;
+        }
         // A server may have no rights to the directory of that cluster.
-        let is_replaced = async || {
-            repository.of_other(sibling).lifecycle().await.is_ok_and(|it| it.successors.replacement().is_some())
-        };
-        if sibling != own && line.fences_of(sibling).is_empty() && !is_replaced().await {
+        let its_notes = repository.of_other(sibling).lifecycle().await.unwrap_or_default();
+        if its_notes.successors.replacement().is_none() {
             found.push((sibling, SuccessorKind::Promoted));
         }
     }

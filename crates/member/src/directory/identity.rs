@@ -125,7 +125,7 @@ impl Identity {
         Ok(small_file::write(files, &path, self).map_err(FileError::of("write", &path))?)
     }
 
-    pub(super) fn read(files: &dyn Files, dir: &Path) -> Result<Option<Self>, DataDirError> {
+    pub(crate) fn read(files: &dyn Files, dir: &Path) -> Result<Option<Self>, DataDirError> {
         let path = dir.join(IDENTITY);
         let fields: serde_json::Value = match small_file::read(files, &path).map_err(FileError::of("read", &path))? {
             FileState::Intact(fields) => fields,
