@@ -4,22 +4,37 @@
 #
 # README.md has the steps of a restore. WARNING: With this file, "down -v" also deletes the backups.
 
-x-node: &node
+x-backup-node: &node
+  depends_on:
+    backups-owner: {condition: service_completed_successfully}
   volumes: [{type: volume, source: backups, target: /mnt/backups}]
-  # A restore takes these from your shell.
   environment:
-    UNDERSTUDY_AUTO_JOIN:
-    UNDERSTUDY_RESTORE_FROM:
-    UNDERSTUDY_RESTORE_INTENT:
-    UNDERSTUDY_RESTORE_ALLOW_DATA_LOSS:
-    UNDERSTUDY_RESTORE_TO_TIME:
-    UNDERSTUDY_SYSTEM_ID:
+    # Empty nodes look for their earlier backups here. A restored cluster has its own settings, so it gets these under unused names.
+    - ${UNDERSTUDY_RESTORE_FROM:+UNUSED_}UNDERSTUDY_ARCHIVE_URL=file:///mnt/backups
+    - ${UNDERSTUDY_RESTORE_FROM:+UNUSED_}UNDERSTUDY_BACKUP_SCHEDULE=0 2 * * *
+    # These come from your shell.
+    - UNDERSTUDY_AUTO_JOIN
+    - UNDERSTUDY_IGNORE_BACKUPS_OF
+    - UNDERSTUDY_RESTORE_FROM
+    - UNDERSTUDY_RESTORE_INTENT
+    - UNDERSTUDY_RESTORE_ALLOW_DATA_LOSS
+    - UNDERSTUDY_RESTORE_FENCE
+    - UNDERSTUDY_RESTORE_TO_TIME
+    - UNDERSTUDY_SYSTEM_ID
 
 services:
   a: *node
   b: *node
   c: *node
-  # Gives the volume to the user of the nodes, and makes it the repository, unless the cluster has an archive already.
+  # A new volume belongs to root. This gives it to the user of the nodes.
+  backups-owner:
+    image: ${UNDERSTUDY_IMAGE:-understudy:dev}
+    user: "0:0"
+    healthcheck: {disable: true}
+    network_mode: none
+    volumes: [{type: volume, source: backups, target: /mnt/backups}]
+    entrypoint: [install, --directory, --owner, "10001", --group, "0", --mode, "770", /mnt/backups]
+  # Makes the volume the repository of a cluster that has run without one.
   repository:
     image: ${UNDERSTUDY_IMAGE:-understudy:dev}
     user: "0:0"
@@ -29,12 +44,10 @@ services:
     environment:
       UNDERSTUDY_ENDPOINTS: a:7400,b:7400,c:7400
     volumes:
-      - {type: volume, source: backups, target: /mnt/backups}
       - {type: volume, source: ca, target: /ca, read_only: true}
     entrypoint: [sh, -ec]
     command:
       - |
-        install --directory --owner 10001 --group 0 --mode 770 /mnt/backups
         # Only secure.yaml fills this volume.
         if test -e /ca/certs/user-admin.crt; then
           export UNDERSTUDY_CLIENT_CA=/ca/certs/ca.crt

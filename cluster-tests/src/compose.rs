@@ -127,8 +127,12 @@ impl Compose {
         Cluster::external(self.nodes.iter().map(node).collect::<Result<Vec<_>>>()?, Dialer::default(), None)
     }
 
+    pub fn volume_name(&self, name: &str) -> String {
+        format!("{}_{name}", self.project)
+    }
+
     fn volume(&self, name: &str) -> Result<PathBuf> {
-        let volume = format!("{}_{name}", self.project);
+        let volume = self.volume_name(name);
         let found = docker(["volume", "inspect", "--format", "{{.Mountpoint}}", &volume])?;
         Ok(PathBuf::from(found.trim()))
     }

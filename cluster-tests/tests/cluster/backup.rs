@@ -8,6 +8,7 @@ mod carried;
 mod checks;
 mod command_standby;
 mod dump;
+mod empty_disks;
 pub mod encryption;
 mod evidence;
 pub mod fences;

@@ -28,6 +28,7 @@ mod error;
 #[cfg(test)]
 pub(crate) mod fakes;
 mod fetched;
+mod founding;
 mod history;
 pub mod holds;
 pub mod lifecycle;

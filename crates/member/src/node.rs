@@ -47,7 +47,7 @@ pub use crate::error::NodeError;
 use crate::exposure::Exposure;
 use crate::lifecycle::KnownSuccessors;
 use crate::mesh::admission::{self, PeerFilter, Sources, Verdict};
-use crate::mesh::bootstrap::InitialCluster;
+use crate::mesh::bootstrap::{InitialCluster, objection};
 use crate::mesh::confirmer::Confirmer;
 use crate::mesh::freshness::boot_ms;
 use crate::mesh::join::JoinService;
@@ -85,6 +85,8 @@ pub struct NodeConfig {
     pub auto_join: Option<AutoJoin>,
     /// How long the node listens for an existing cluster before it creates one; `None` for what suits the network.
     pub creation_wait: Option<Duration>,
+    /// The clusters whose backups do not keep this node from creating an empty one.
+    pub ignore_backups_of: Vec<SystemId>,
     /// How long the node runs a new release before the cluster version may rise.
     pub trial_period: Duration,
     /// The archive that the node follows, until its data is promoted.
@@ -266,6 +268,7 @@ impl Node {
         let (promoter, promotions) = Promoter::new();
         let handles = Arc::new(NodeHandles {
             tags: watch::Sender::new(config.tags.clone()),
+            objection: watch::Sender::new(objection::at_start(&config).filter(|_| !is_member && !is_restored)),
             config,
             me,
             is_new: known_system_id == SystemId::default(),

@@ -4,7 +4,8 @@
 //! the cluster, and only once all members have answered and all of them are empty. A member that does not answer counts
 //! as in use. So a node that lost its data directory cannot create a second cluster next to the existing one, whichever
 //! members it reaches. Members that have joined later are not on the list, but they call the initial members, and one such call
-//! also prevents a new cluster (INV-IDENTITY).
+//! also prevents a new cluster (INV-IDENTITY). If all members have lost their data, only their backups show that a cluster has
+//! existed. A member that finds those objects, and the others wait with it, unless one of them restores.
 //!
 //! The creating node may crash halfway. Once its log contains the membership of the Raft group, it is no longer
 //! pristine: it skips this step and continues as a Raft voter.
@@ -35,6 +36,8 @@ pub struct IdentifyAnswer {
     pub restores: bool,
     /// Of its cluster; empty if it does not tell.
     pub members: Vec<NodeName>,
+    /// Why its repository speaks against an empty cluster. The text continues a sentence that begins with its name.
+    pub objection: Option<String>,
 }
 
 /// What a node with a list of initial members does next.
@@ -85,6 +88,10 @@ pub fn decide(
     }
     // A node that cannot restore, such as a witness, must not create an empty cluster instead.
     let restoring = answers.values().flatten().find(|answer| answer.restores).map(|answer| &answer.name);
+    let objecting = answers.values().flatten().find_map(|answer| Some((&answer.name, answer.objection.as_ref()?)));
+    if let (None, Some((name, objection))) = (restoring, objecting) {
+        return Decision::Wait { why: format!("no new cluster is created, because {name} {objection}") };
+    }
     match restoring.or(initial.keys().next()) {
         Some(first) if first == me => Decision::Initialize { members },
         Some(first) => Decision::Wait { why: format!("{first} creates the new cluster") },

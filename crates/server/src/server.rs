@@ -294,6 +294,7 @@ fn node_config(config: &ServerConfig, files: FilePlan, exposure: Exposure) -> No
         join: config.join.clone(),
         auto_join: config.to_auto_join(),
         creation_wait: config.creation_wait.map(Duration::from_millis),
+        ignore_backups_of: config.ignore_backups_of.clone(),
         trial_period: Duration::from_millis(config.finish_upgrade_after),
         standby_of: config.standby_of.as_ref().map(|url| StandbyOf {
             url: url.to_string(),

@@ -8,6 +8,7 @@ use cluster_tests::compose::{Compose, IMAGE, NODES, workspace};
 use cluster_tests::lines::blocks;
 use cluster_tests::ports;
 use cluster_tests::process::run;
+use cluster_tests::wait::eventually;
 
 use super::grpcurl::with_grpcurl;
 use super::readme::run_lines;
@@ -92,7 +93,18 @@ async fn a_running_cluster_gets_backups_and_is_restored_without_its_volumes() ->
     job(&compose, &["repository"])?;
     ensure!(in_node(&compose, "b", &["config", "show", "backup_schedule"])?.contains("0 0 * * 0"));
     ensure!(in_node(&compose, "b", &["get", "earlier"])? == "kept");
-    in_node(&compose, "b", &["backup", "create"]).map(drop)
+    in_node(&compose, "b", &["backup", "create"])?;
+
+    // Without the variables of a restore, empty nodes wait beside their backups.
+    compose.compose(&["down"])?;
+    for name in NODES {
+        run(Command::new("docker").args(["volume", "rm", &compose.volume_name(name)]))?;
+    }
+    compose.compose(&["up", "-d", "a", "b", "c"])?;
+    let waits = async || {
+        ensure_refused(compose.compose(&["exec", "-T", "a", "understudy", "get", "earlier"]), "has found backups")
+    };
+    eventually("the empty nodes to find their backups", waits).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

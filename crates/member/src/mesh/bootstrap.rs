@@ -4,7 +4,10 @@
 //! the same list, the first of them by name initializes Raft. The Raft leader then writes the first command, which
 //! gives the cluster its system id. A node that lost its data directory finds that the other members are not empty. It
 //! never creates a second cluster, but waits and reports what the operator has to do. So does a node that the members of an
-//! existing cluster [call](super::foreign), unless it has restored data, which is meant to replace that cluster.
+//! existing cluster [call](super::foreign), unless it has restored data, which is meant to replace that cluster. Nodes
+//! that find their own backups in the repository wait too; see `objection`.
+
+pub(crate) mod objection;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -143,6 +146,7 @@ fn parse_answer(answer: IdentifyResponse) -> Option<Answer> {
         segment_size: answer.segment_size,
         restores: answer.restores,
         members: answer.members.iter().filter_map(|name| name.parse().ok()).collect(),
+        objection: (!answer.objection.is_empty()).then(|| answer.objection.clone()),
     };
     Some(Answer {
         identity,
@@ -235,6 +239,15 @@ impl<'a> Bootstrapper<'a> {
 
     /// Returns the initial members when this node must create the cluster, or `None` when it never will.
     pub async fn wait_for_turn(&mut self) -> Option<BTreeMap<NodeId, String>> {
+        let node = self.node;
+        tokio::select! {
+            biased;
+            members = self.ask_until_decided() => members,
+            never = objection::keep_current(node) => never,
+        }
+    }
+
+    async fn ask_until_decided(&mut self) -> Option<BTreeMap<NodeId, String>> {
         let NodeHandles { control, config, machine, .. } = self.node;
         let mut states = control.state();
         let began = Instant::now();

@@ -37,6 +37,8 @@ pub struct NodeHandles {
     pub me: LocalNode,
     /// The data directory was new when this process started.
     pub is_new: bool,
+    /// See [`crate::mesh::bootstrap::objection`].
+    pub(crate) objection: watch::Sender<Option<String>>,
     pub machine: Machine,
     pub control: Control,
     pub peer_filter: Arc<PeerFilter>,
@@ -141,6 +143,7 @@ impl NodeHandles {
             refuses_access: self.config.exposure.needs_peer_tls(),
             needs_users: self.config.exposure.needs_users(),
             admits_only_admin: self.config.exposure.admits_only_admin(),
+            objection: self.objection.get().unwrap_or_default(),
         }
     }
 }

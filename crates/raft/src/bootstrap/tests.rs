@@ -21,6 +21,7 @@ fn answer(text: &str, id: u64) -> IdentifyAnswer {
         segment_size: SEGMENT,
         restores: false,
         members: Vec::new(),
+        objection: None,
     }
 }
 
@@ -61,6 +62,18 @@ fn no_cluster_is_made_while_a_member_does_not_answer() {
         answers.remove(&name(missing));
         assert!(matches!(decision("a", &answers), Decision::Wait { .. }));
     }
+}
+
+#[test]
+fn one_objection_holds_back_all_members_unless_one_restores() {
+    let mut answers = changed("c", |c| c.objection = Some("has found backups".to_owned()));
+    for me in ["a", "b", "c"] {
+        let why = "no new cluster is created, because c has found backups".to_owned();
+        assert_eq!(decision(me, &answers), Decision::Wait { why });
+    }
+
+    answers.insert(name("b"), Some(IdentifyAnswer { restores: true, ..answer("b", 2) }));
+    assert!(matches!(decision("b", &answers), Decision::Initialize { .. }));
 }
 
 #[test]

@@ -31,8 +31,9 @@ const PLAIN_FIELDS: &str = "binary_commit binary_version commit handicap incarna
 /// The units of settings whose values are parsed into numbers, choices, node names or addresses.
 const PLAIN_UNITS: &str = "address addresses members number rule size switch time word";
 /// The settings of the unit `text` that are shown. Of commands, paths and URLs, a bundle says only that they are set.
-const PLAIN_SETTINGS: &str = "absent_exit_codes backup_schedule creation_wait etcd_alarms etcd_version finish_upgrade_after log_format log_level \
-    max_async_lag name recovery_min_apply_delay restore_fence restore_intent site slow_call_time survivor system_id tls_mode upstream";
+const PLAIN_SETTINGS: &str = "absent_exit_codes backup_schedule creation_wait etcd_alarms etcd_version finish_upgrade_after \
+    ignore_backups_of log_format log_level max_async_lag name recovery_min_apply_delay restore_fence restore_intent \
+    site slow_call_time survivor system_id tls_mode upstream";
 
 fn lists(list: &str, word: &str) -> bool {
     list.split(' ').any(|listed| listed == word)

@@ -273,6 +273,12 @@ server_settings! {
         |text| optional(text, |text| settings::parse_ms(text).filter(|ms| CREATION_WAIT_MS.contains(ms)).ok_or(None)),
         |ms| ms.map_or_else(String::new, settings::format_ms);
 
+    /// Lets empty nodes create an empty cluster although archive_url has backups that nodes with their names have made of these
+    /// clusters
+    ignore_backups_of: Vec<SystemId> = "", Text, "system ids, separated by commas",
+        |text| text.split(',').filter(|id| !id.trim().is_empty()).map(plain).collect(),
+        |ids| ids.iter().map(SystemId::to_string).collect::<Vec<_>>().join(",");
+
     /// With auto_join: the repository from which a new cluster gets its data; one node restores, and the others join; ignored once
     /// the cluster exists
     restore_from: Option<RepositoryUrl> = "", Text, "a directory, file:///DIRECTORY or s3://BUCKET/PREFIX, also with az:// or gs://",
