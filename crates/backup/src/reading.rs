@@ -4,15 +4,17 @@
 //! |---|---|
 //! | `index` | the [`Index`], on which restores, `backup list`, the scrubber, expiry and `doctor` base their decisions |
 //! | `history`, `wal`, `part` | its contents: the timelines and the segments of an archive, and the state of one object |
-//! | `archive`, `scan`, `segment` | download and decode WAL |
+//! | `archive`, `scan`, `segment`, `records` | download and decode WAL |
 //! | `command` | fetches WAL with a restore command |
 //! | `node_archives` | compares the archives of the nodes in mode `always` |
 //! | `surviving` | adds the WAL of a node to an index |
+//! | `continuation`, `lost_commits` | find what an archive has beyond the WAL of a node, or of a replacement |
 //! | [`moment`] | finds the position of a time |
 //! | [`survey`] | adds what only the WAL shows to an index: times and restore points |
 
 pub(crate) mod archive;
 pub(crate) mod command;
+mod continuation;
 mod error;
 mod history;
 mod index;
@@ -27,6 +29,7 @@ pub(crate) mod surviving;
 pub(crate) mod wal;
 
 pub use self::command::EXIT_CODE_MAX;
+pub use self::continuation::LocalWal;
 pub use self::error::ArchiveError;
 pub use self::history::ArchivedHistory;
 pub(crate) use self::index::needed_files;

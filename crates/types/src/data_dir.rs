@@ -62,6 +62,8 @@ pub const REGAINED: &str = "regained";
 
 /// The directory has gone back to an earlier state, and the node has not caught up with Raft yet.
 pub const REVERTED: &str = "reverted";
+/// The repository has continued the WAL of this sole voter, so the directory has gone back to an earlier state.
+pub const OUTDATED: &str = "outdated";
 /// The last Raft log that was set aside.
 pub const RAFT_DAMAGED: &str = "raft.damaged";
 /// The last promises that were set aside.

@@ -1,29 +1,65 @@
 //! A server that is reverted to a snapshot of its disk, while its repository keeps what came after the snapshot.
 
-use std::process::Command;
-
 use anyhow::{Context, Result, ensure};
-use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
+use cluster_tests::cluster::{Cluster, WAIT_MAX};
 use cluster_tests::view::View;
 
 use crate::backup::archive::Archive;
+use crate::backup::fences::one_node;
 use crate::backup::wal::understudy;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_reverted_server_is_refused_by_its_repository_and_continues_in_a_new_one() -> Result<()> {
-    let mut cluster = Cluster::start(&Options { names: vec!["n1".to_owned()], ..Options::default() }).await?;
+/// The server is stopped. Its repository has the key `later`, and its data directory does not.
+async fn reverted() -> Result<(Cluster, Archive)> {
+    let mut cluster = Cluster::start(&one_node()).await?;
     let archive = Archive::begin(&cluster).await?;
-    let (data, snapshot) = (cluster.data_dir("n1").to_owned(), cluster.dir().join("snapshot"));
     cluster.stop_node("n1").await?;
-    ensure!(Command::new("cp").arg("-a").args([&data, &snapshot]).status()?.success());
+    cluster.take_snapshot("n1")?;
+
     cluster.start_node("n1")?;
     cluster.wait_settled().await?;
-    understudy(&cluster, &["put", "abandoned", "1"])?;
+    understudy(&cluster, &["put", "later", "1"])?;
     understudy(&cluster, &["backup", "create"])?;
     archive.wait_complete(&cluster).await?;
     cluster.kill9("n1")?;
-    std::fs::remove_dir_all(&data)?;
-    std::fs::rename(&snapshot, &data)?;
+    cluster.revert("n1")?;
+    Ok((cluster, archive))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reverted_sole_voter_stops_until_recover_has_replayed_what_came_later() -> Result<()> {
+    let (mut cluster, archive) = reverted().await?;
+    cluster.start_node("n1")?;
+    ensure!(!cluster.wait_exit("n1").await?.success());
+    cluster.wait_for_log("n1", "to replay the later commits, run: understudy recover").await?;
+
+    // The server remembers what it has found.
+    archive.take_away()?;
+    cluster.start_node("n1")?;
+    ensure!(!cluster.wait_exit("n1").await?.success());
+    archive.bring_back()?;
+
+    let dir = cluster.data_dir("n1").display().to_string();
+    understudy(&cluster, &["recover", "--data-dir", &dir, "--replace", "--yes"])?;
+    cluster.start_node("n1")?;
+    cluster.wait_settled().await?;
+    assert_eq!(understudy(&cluster, &["get", "later"])?["value"], "1");
+
+    cluster.kill9("n1")?;
+    cluster.start_node("n1")?;
+    cluster.wait_settled().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reverted_server_that_has_gone_on_is_refused_by_its_repository_and_continues_in_a_new_one() -> Result<()> {
+    let (mut cluster, archive) = reverted().await?;
+    archive.take_away()?;
+    cluster.start_node("n1")?;
+    cluster.wait_settled().await?;
+    archive.bring_back()?;
+
+    // It has a timeline of its own now, so the repository does not stop it.
+    cluster.kill9("n1")?;
     cluster.start_node("n1")?;
 
     let is_reported = |view: &View| {

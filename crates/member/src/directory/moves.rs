@@ -85,6 +85,7 @@ impl Proof {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Note {
     DamageFound,
+    Outdated,
     Regain,
     Reserve,
     Reverted,
@@ -97,6 +98,7 @@ impl Note {
     pub fn remove(self, files: &dyn Files, dir: &Path) -> Moved {
         let path = dir.join(match self {
             Self::DamageFound => names::DAMAGE_FOUND,
+            Self::Outdated => names::OUTDATED,
             Self::Regain => names::REGAIN,
             Self::Reserve => names::RESERVE,
             Self::Reverted => names::REVERTED,

@@ -4,6 +4,7 @@
 //! all nodes, and may go away (INV-PROOF). The agent repeats the attempt until it succeeds, or until there is a [`Proof`].
 
 mod joining;
+mod outdated;
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -97,6 +98,10 @@ impl DataOpener {
             // Closing waits for the disk.
             run_blocking(move || drop(data)).await;
             return Err(NodeError::Failed("this process may not act as its member".to_owned()));
+        }
+        if let Err(error) = outdated::check(&self.node, &data.engine, promises.get().sealed).await {
+            run_blocking(move || drop(data)).await;
+            return Err(error);
         }
 
         promise(promises, PromiseFile::adopt_wal).await?;
