@@ -12,6 +12,7 @@ mod empty_disks;
 pub mod encryption;
 mod evidence;
 pub mod fences;
+mod lost_commits;
 pub mod receive;
 pub mod recovery;
 mod restore;

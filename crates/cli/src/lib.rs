@@ -157,7 +157,7 @@ async fn run(cli: Cli, printer: Printer, timeout: &Timeout) -> anyhow::Result<Re
         }
         Command::Slot(command) => slot::run(&connect().await?, command).await,
         Command::Subscription(command) => subscription::run(&connect().await?, &cli.global, command).await,
-        Command::Wal(WalCommand::Dump(args)) => wal::dump(printer, *args),
+        Command::Wal(WalCommand::Dump(args)) => wal::dump(printer, *args).await,
         Command::Wal(WalCommand::Switch) => wal::switch(&connect().await?).await,
         Command::Wal(WalCommand::Receive(args)) => wal::receive(&connect().await?, args).await.map(Report::from),
         Command::RestorePoint { name } => restore_point::run(&connect().await?, name).await,

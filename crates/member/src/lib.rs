@@ -7,7 +7,7 @@
 //! | [`agent`] | the failover agent, which carries out the decisions of the rules |
 //! | [`lifecycle`] | whether the cluster is demoted or replaced |
 //! | [`users`], [`exposure`] | which users are in force, and who gets in without one |
-//! | `repository` | whether this node could use the repository |
+//! | `repository` | whether this node could use the repository, and whether a replaced cluster has left commits there |
 //! | [`restored`] | runs instead of the agent for data that belongs to no cluster: a standby of an archive, or a paused restore |
 //! | [`recover`] | the command that makes a new cluster of one stopped member |
 //!

@@ -34,10 +34,12 @@ pub enum Task {
     RepositoryAccess,
     /// The primary looks for the claim of a cluster that replaces this one.
     Claims,
+    /// Reports commits that the replaced cluster has archived, and that this one lacks.
+    LostCommits,
 }
 
 impl Task {
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Backup,
         Self::Repository,
         Self::Hook,
@@ -51,6 +53,7 @@ impl Task {
         Self::Source,
         Self::RepositoryAccess,
         Self::Claims,
+        Self::LostCommits,
     ];
 
     pub const fn as_str(self) -> &'static str {
@@ -68,6 +71,7 @@ impl Task {
             Self::Source => "source",
             Self::RepositoryAccess => "repository_access",
             Self::Claims => "claims",
+            Self::LostCommits => "lost_commits",
         }
     }
 }

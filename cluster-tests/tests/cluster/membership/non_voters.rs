@@ -15,20 +15,20 @@ pub(super) fn sole_voter() -> Options {
 }
 
 /// The primary a, and its spare b.
-pub(super) async fn two_machines() -> Result<Cluster> {
+pub async fn two_machines() -> Result<Cluster> {
     let mut cluster = Cluster::start(&sole_voter().non_voter("b")).await?;
     cluster.start_node("b")?;
     cluster.wait_settled().await?;
     Ok(cluster)
 }
 
-pub(super) async fn put(cluster: &Cluster, primary: &str, key: &str) -> Result<()> {
+pub async fn put(cluster: &Cluster, primary: &str, key: &str) -> Result<()> {
     let request = put_request(random_request_id(), key.as_bytes(), b"1");
     let client = cluster.client(primary, WAIT_MAX);
     wait::eventually("a commit", async || Ok(client.commit(request.clone()).await.map(drop)?)).await
 }
 
-pub(super) async fn wait_for_key(cluster: &Cluster, name: &str, key: &str, consistency: Consistency) -> Result<()> {
+pub async fn wait_for_key(cluster: &Cluster, name: &str, key: &str, consistency: Consistency) -> Result<()> {
     let client = cluster.client(name, WAIT_MAX).forwarded();
     let has_key = async || client.get(key.as_bytes(), consistency).await?.value.map(drop).context("no such key");
     wait::eventually(&format!("{key} on {name}"), has_key).await

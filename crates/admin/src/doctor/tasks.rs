@@ -55,6 +55,9 @@ pub(super) fn remedy(task: Option<Task>, cluster: &str, restarted: &str) -> Reme
         Some(Task::Successor) => {
             "find out which cluster the clients use, and stop the other; see docs/operate/sites.md"
         }
+        Some(Task::LostCommits) => {
+            "write the commits that you need again; this finding ends three days after the first of them was archived"
+        }
         Some(Task::Source) => "run understudy doctor on the followed cluster; see docs/operate/sites.md",
         Some(Task::Backup) => {
             "if a backup does not finish, check the disk of the node, and the place to which the backup goes"

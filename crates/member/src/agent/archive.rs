@@ -13,6 +13,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use understudy_backup::archive::{ArchiveLocation, ArchiveOrder, ArchivePlan, ArchiveStatus, Archiver, WalSource};
 use understudy_engine::{Engine, Hold};
 use understudy_rules::health::observation::NodeRole;
+use understudy_rules::lifecycle::Fence;
 use understudy_rules::retention::archive::{
     ArchiveProgress, ArchiveReport, ArchiveView, MemberWal, WalRange, archive_duty,
 };
@@ -23,6 +24,10 @@ use understudy_types::{Lsn, NodeId, TimelineHistory, TimelineId, WatchExt, milli
 use super::Agent;
 use super::seeding::WAL_HOLD_TIMEOUT;
 use crate::node::{NodeConfig, NodeHandles, StopHandle};
+
+/// The `archive_timeout` of a primary that has found its replacement at the address of a member. It answers no claim, so nothing else
+/// archives its last commits before an operator stops it.
+const REPLACED_TIMEOUT_MS: u64 = 3_000;
 
 /// The archiver of this node, and what it was told last.
 pub(super) struct ArchiverHandle {
@@ -195,7 +200,8 @@ impl Agent {
 
     /// What was written is archived at the latest after `archive_timeout`.
     fn end_segments_in_time(&mut self, engine: &Engine) {
-        let timeout_ms = self.cluster.settings.archive_timeout_ms;
+        let is_replaced = self.conditions.fence.as_ref().is_some_and(Fence::ends_membership);
+        let timeout_ms = if is_replaced { REPLACED_TIMEOUT_MS } else { self.cluster.settings.archive_timeout_ms };
         let is_needed = self.archiving.location.is_some() && timeout_ms > 0;
         let wanted = self.role.primary().filter(|_| is_needed).map(|primary| (primary.timeline, timeout_ms));
         let present = self.archiving.switching.as_ref().map(|it| (it.timeline, it.timeout_ms));

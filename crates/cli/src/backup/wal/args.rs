@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
 use clap::{Args, Subcommand, ValueEnum};
-use understudy_types::{Lsn, ReplicationName, RequestId};
+use understudy_types::{Lsn, NodeName, ReplicationName, RequestId, SystemId};
 
 use crate::args::{KeyArgs, parse_lsn, parse_request_id, parse_time};
 use crate::backup::KeyFileArgs;
@@ -42,6 +42,12 @@ pub struct WalDumpArgs {
     /// Data directories, WAL directories, or single segment files, also compressed ones from a backup repository
     #[arg(required = true, value_name = "PATH")]
     pub paths: Vec<PathBuf>,
+    /// PATH is a repository, such as /mnt/backups or s3://bucket/prefix: print the archive of this cluster in it
+    #[arg(long, value_name = "ID")]
+    pub system_id: Option<SystemId>,
+    /// With archive_mode=always: the node whose archive is printed
+    #[arg(long, value_name = "NODE", requires = "system_id")]
+    pub archive_of: Option<NodeName>,
     #[command(flatten)]
     pub key: KeyFileArgs,
     /// Only records at this position or later

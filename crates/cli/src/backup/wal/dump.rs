@@ -1,4 +1,4 @@
-//! `understudy wal dump`: prints the records in WAL files, which a server may be using.
+//! `understudy wal dump`: prints the records in WAL files, which a server may be using, or in an archive.
 
 mod print;
 
@@ -9,13 +9,15 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use understudy_backup::repository::decrypt_file;
+use understudy_backup::reading::visit_archive;
+use understudy_backup::repository::{Repository, RepositoryError, decrypt_file};
 use understudy_types::data_dir::WAL;
 use understudy_types::{Lsn, RequestId, SegmentSize};
 use understudy_wal::{DecodeError, DecodedRecord, OfflineLog, OfflineSegment, Op, ReadOnlyFiles, Record};
 
 use self::print::Listing;
 use super::args::{RecordKind, WalDumpArgs};
+use crate::args::repository_url;
 use crate::data::kv::key_of;
 use crate::output::{Printer, Report, print_note};
 
@@ -24,7 +26,7 @@ const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// Compression and encryption add far less than a hundredth.
 const STORED_BYTES_MAX: u64 = SegmentSize::MAX.get() / 100 * 101;
 
-pub fn dump(printer: Printer, args: WalDumpArgs) -> anyhow::Result<Report> {
+pub async fn dump(printer: Printer, args: WalDumpArgs) -> anyhow::Result<Report> {
     let filter = Filter {
         from: args.from.unwrap_or(Lsn::INVALID),
         to: args.to.unwrap_or(Lsn::MAX),
@@ -36,7 +38,15 @@ pub fn dump(printer: Printer, args: WalDumpArgs) -> anyhow::Result<Report> {
     };
     let mut listing = Listing::new(printer, args.values, args.stats);
     for path in &args.paths {
-        let read = if path.is_dir() {
+        let read = if let Some(system_id) = args.system_id {
+            let url = repository_url(path.display().to_string());
+            let repository = Repository::open(&url, system_id, args.key.encryption())?;
+            let archive = match &args.archive_of {
+                Some(node) => repository.below(node.as_str()),
+                None => repository.any_archive().await,
+            };
+            dump_archive(&archive, &filter, &mut listing).await
+        } else if path.is_dir() {
             dump_directory(path, &filter, &mut listing)
         } else {
             dump_file(path, args.key.archive_key_file.as_deref(), &filter, &mut listing)
@@ -90,6 +100,28 @@ fn kind_of(record: &Record) -> RecordKind {
         Record::Filler => RecordKind::Filler,
         Record::Noop => RecordKind::Noop,
     }
+}
+
+async fn dump_archive(archive: &Repository, filter: &Filter, listing: &mut Listing) -> anyhow::Result<()> {
+    match archive.check_archive().await {
+        Err(RepositoryError::NoArchive { url }) => {
+            bail!("{url} has no archive of cluster {}; check the path and --system-id", archive.system_id())
+        }
+        checked => checked?,
+    }
+
+    let mut printed = Ok(());
+    let visited = visit_archive(archive, filter.from, |record| {
+        if record.start >= filter.to {
+            return ControlFlow::Break(());
+        }
+        printed = filter.apply(record).map_or(Ok(()), |record| listing.print(&record));
+        if printed.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    if let Err(error) = visited.await {
+        bail!("cannot read the archive in {}: {}", archive.url(), error.without_advice());
+    }
+    printed
 }
 
 fn dump_directory(path: &Path, filter: &Filter, listing: &mut Listing) -> anyhow::Result<()> {

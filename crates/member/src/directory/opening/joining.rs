@@ -78,6 +78,8 @@ impl DataOpener {
             tokio::spawn(
                 node.stop_serving.clone().run_until_cancelled_owned(repository::access::keep_checked(Arc::clone(node))),
             );
+            let reporting = repository::lost_commits::keep_reported(Arc::clone(node));
+            tokio::spawn(node.stop.clone().run_until_cancelled_owned(reporting));
         }
         node.voter_state.send_modify(|voter_state| voter_state.system_id = system_id);
         node.set_waiting_for(None);
