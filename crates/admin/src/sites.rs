@@ -53,18 +53,22 @@ impl Admin {
             RpcError::invalid_argument(format!("{} is no system id; give 16 hexadecimal digits", shown(&successor)))
         };
         let successor = successor.parse().map_err(malformed)?;
-        let before = permit.audited(format!("{successor}, force {force}"), self.dismiss(successor, force).await)?;
+        let (before, warning) =
+            permit.audited(format!("{successor}, force {force}"), self.dismiss(successor, force).await)?;
 
         if before.fences() && self.node.view.with(|view| view.fence == Some(Fence::Demoted)) {
             let outcome = self.set_demotion(&permit, TargetState::Writable { force }).await;
             let stays = |why| format!("cluster {successor} is dismissed, but this one stays demoted: {why}");
             outcome.map_err(|why| RpcError::new(Reason::Refused, stays(why)))?;
         }
-        Ok(v1::UnfenceResponse { fenced: crate::status::fenced(&self.node.view.get()) })
+        Ok(v1::UnfenceResponse {
+            fenced: crate::status::fenced(&self.node.view.get()),
+            warning: warning.unwrap_or_default(),
+        })
     }
 
-    /// Returns the kind that the successor had.
-    async fn dismiss(&self, system_id: SystemId, force: bool) -> Result<SuccessorKind, RpcError> {
+    /// Returns the kind that the successor had, and why it may still accept writes.
+    async fn dismiss(&self, system_id: SystemId, force: bool) -> Result<(SuccessorKind, Option<String>), RpcError> {
         let known = &self.node.mesh.lifecycle;
         let before = match known.successors().kind_of(system_id) {
             None => self.kind_in_repository(system_id).await,
@@ -75,8 +79,9 @@ impl Admin {
                 "this cluster knows no successor {system_id}; give the id of the other cluster that understudy doctor names"
             )));
         };
+        let mut warning = None;
         if !force {
-            Box::pin(lifecycle::unfence::prepare(&self.node, system_id)).await.map_err(|error| {
+            warning = Box::pin(lifecycle::unfence::prepare(&self.node, system_id)).await.map_err(|error| {
                 let advice = format!("if you are sure that cluster {system_id} will never run, add --force");
                 RpcError::refused(UNFENCE, &format!("{error}; {advice}"))
             })?;
@@ -95,7 +100,7 @@ impl Admin {
         lifecycle::store(&self.node).await.map_err(unsaved)?;
 
         self.wait_until_spread(|report| report.successors.is_dismissed(system_id)).await;
-        Ok(before)
+        Ok((before, warning))
     }
 
     /// The caller's next write may go to another node than this one.
@@ -208,7 +213,7 @@ impl Admin {
         let rival = if state.demotion.is_some() { successors.undismissed().next() } else { successors.replacement() };
         rival.map_or(Ok(()), |Successor { system_id, .. }| {
             Err(format!(
-                "cluster {system_id} continues the same data; if it is stopped permanently, or was a drill, run: {}",
+                "cluster {system_id} continues the same data; to fence that one and go on here, run: {}",
                 command_for(state.system_id, format!("unfence {system_id}"))
             ))
         })

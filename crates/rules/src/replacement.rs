@@ -220,6 +220,8 @@ pub fn decide(request: &Request, evidence: Evidence) -> Decision {
     }
     let stops = |kind| match (kind, &claimed_against) {
         (Kind::Unarchived, _) if waits => false,
+        // A primary that has come back after the claim is about to answer it.
+        (Kind::MajorityAnswers, Some(_)) if waits => false,
         // No consent was given for a rival that has appeared since. If both went on, they would fence each other.
         (Kind::Rival(id), Some(known)) if !known.contains(&id) => true,
         _ => request.is_stopped_by(kind),

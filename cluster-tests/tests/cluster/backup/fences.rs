@@ -226,7 +226,8 @@ async fn members_remember_a_recovery_and_pass_it_on_until_one_of_them_lifts_the_
     check_fenced(&cluster, "n2", "replaced").await?;
 
     cluster.kill9("n1")?;
-    at(&cluster, &["unfence", &new]).await?;
+    let said = at(&cluster, &["unfence", &new]).await?;
+    ensure!(said.contains("cannot be fenced without archive_url"), "{said}");
     cluster.start_node("n1")?;
     at(&cluster, &["put", "again", "value", "--timeout", "60s"]).await?;
     cluster.finish().await

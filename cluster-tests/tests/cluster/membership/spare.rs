@@ -93,15 +93,24 @@ async fn a_running_spare_takes_over_only_from_a_lost_primary_and_stays_a_spare_a
     let refusal = promote().await.err().context("it has taken over")?.to_string();
     ensure!(refusal.contains("a majority of cluster"), "{refusal}");
 
-    // The hole shows only in the replay, after the spare has left.
     cluster.kill9("a")?;
     cluster.exclude("a");
-    let timeline = archive.dir().join(&old).join("wal/00000001");
-    let stray = timeline.join("0000000100000000000000F0.zst");
+    let stray = archive.dir().join(&old).join("wal/00000001/0000000100000000000000F0.zst");
     std::fs::write(&stray, "later")?;
     let refusal = promote().await.err().context("it has taken over")?.to_string();
-    ensure!(refusal.contains("--allow-data-loss"), "{refusal}");
+    ensure!(refusal.contains("is missing") && refusal.contains("--allow-data-loss"), "{refusal}");
     std::fs::remove_file(stray)?;
+
+    // The spare has left when its claim is turned down.
+    let repository = Repository::open(&archive.url(), old.parse()?, Encryption::default())?;
+    let turning_down = eventually("the claim", async || {
+        let successors = repository.lifecycle().await?.successors;
+        let claimant = successors.replacement().context("no claim")?.system_id;
+        Ok(repository.note_successor(claimant, SuccessorKind::Dismissed).await?)
+    });
+    let (outcome, turned_down) = tokio::join!(promote(), turning_down);
+    turned_down?;
+    ensure!(outcome.as_ref().is_err_and(|error| error.to_string().contains("is void")), "{outcome:?}");
     wait_for_key(&cluster, "b", "before", Consistency::Eventual).await?;
 
     let new: Value = serde_json::from_str(&promote().await?)?;

@@ -53,7 +53,7 @@ pub(super) fn remedy(task: Option<Task>, cluster: &str, restarted: &str) -> Reme
             "find out which cluster the clients use; see \"There are two clusters\" in docs/operate/troubleshooting.md"
         }
         Some(Task::Successor) => {
-            "find out which cluster the clients use, and stop the other; see docs/operate/sites.md"
+            "find out which cluster the clients use, and stop the other; see docs/operate/replace.md"
         }
         Some(Task::LostCommits) => {
             "write the commits that you need again; this finding ends three days after the first of them was archived"

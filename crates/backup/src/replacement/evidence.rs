@@ -74,6 +74,10 @@ impl Replacement {
         if gathered.line.fences_of(claim.old).contains(&claim.new) && !gathered.original_url.is_empty() {
             self.claim = Some(claim);
         }
+        if matches!(&read, Ok(Some(notes)) if notes.lifecycle.answered.contains(&claim.new)) {
+            // The old cluster has come back, but only to be fenced by this very attempt.
+            gathered.findings.retain(|(kind, _)| *kind != Kind::MajorityAnswers);
+        }
         let (Some(given), Ok(Some(notes)), Some(data)) = (&self.given, read, data) else { return gathered };
 
         if !self.request.is_copy() && !gathered.original_url.is_empty() {

@@ -50,6 +50,9 @@ impl Repository {
         if !descends_from(&theirs, self.system_id) && !is_younger_relative(&theirs, ours) {
             return false;
         }
+        if self.of_other(cluster).has_only_backups().await.unwrap_or(false) {
+            return false;
+        }
 
         let lineage = |history: &[HistoryEntry], last| {
             BTreeSet::from_iter(history.iter().filter_map(HistoryEntry::parent_cluster).chain([last]))
@@ -61,6 +64,12 @@ impl Repository {
             }
         }
         true
+    }
+
+    /// A copy may store a backup here with `backup create --to`. A replacement that does so has left a claim, too.
+    async fn has_only_backups(&self) -> Result<bool, RepositoryError> {
+        let is_seen = self.last_seen(&LifecycleNotes::default()).await?.is_some();
+        Ok(!is_seen && self.timelines().await?.with_directory.is_empty() && !self.manifest_names().await?.is_empty())
     }
 
     /// Writes `notes` in their order. A cluster without a directory here gets none.

@@ -68,9 +68,12 @@ pub async fn fence(args: FenceArgs) -> anyhow::Result<Report> {
 
 pub async fn unfence(client: &Client, successor: SystemId, force: bool) -> anyhow::Result<Report> {
     let answer = client.unfence_with(v1::UnfenceRequest { successor: successor.to_string(), force }).await?;
-    let (text, exit) = match one_line(&answer.fenced).as_str() {
+    let (mut text, exit) = match one_line(&answer.fenced).as_str() {
         "" => (format!("cluster {successor} is dismissed, and this cluster is not fenced\n"), Exit::Done),
         why => (format!("cluster {successor} is dismissed, but {why}\n"), Exit::Negative),
     };
+    if !answer.warning.is_empty() {
+        text += &format!("warning: {}\n", one_line(&answer.warning));
+    }
     Ok(Report::new(text, answer).exit(exit))
 }

@@ -127,8 +127,8 @@ async fn report_rivals(node: Arc<NodeHandles>) {
                 continue;
             }
             problems.push(format!(
-                "cluster {system_id} continues the same data, according to {source}, so both may accept writes; if \
-                 that one is a drill, or is stopped permanently, run: {}",
+                "cluster {system_id} continues the same data, according to {source}, so both may accept writes; to \
+                 fence that one, run: {}",
                 command_for(state.system_id, format!("unfence {system_id}"))
             ));
         }

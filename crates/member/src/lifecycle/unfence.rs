@@ -23,8 +23,9 @@ pub enum UnfenceError {
     Rival(SystemId),
 }
 
-/// Fences `other`, and records in the repository that this cluster goes on in spite of it.
-pub async fn prepare(node: &NodeHandles, other: SystemId) -> Result<(), UnfenceError> {
+/// Fences `other`, and records in the repository that this cluster goes on in spite of it. Returns why `other` may still accept
+/// writes.
+pub async fn prepare(node: &NodeHandles, other: SystemId) -> Result<Option<String>, UnfenceError> {
     let state = &node.control.state().get().state;
     let key_file = node.config.archive_key_file.as_deref();
     let has_url = !state.settings.archive_url.is_empty();
@@ -43,7 +44,9 @@ pub async fn prepare(node: &NodeHandles, other: SystemId) -> Result<(), UnfenceE
     };
     let earlier = earlier.filter(has_told_of_other).map(|repository| repository.of_other(state.system_id));
     if own.is_none() && earlier.is_none() {
-        tracing::warn!(%other, "cannot fence the dismissed cluster without archive_url, so make sure that it is stopped");
+        return Ok(Some(format!(
+            "cluster {other} cannot be fenced without archive_url, so make sure that it is stopped"
+        )));
     }
 
     let mut answering = None;
@@ -52,13 +55,21 @@ pub async fn prepare(node: &NodeHandles, other: SystemId) -> Result<(), UnfenceE
             answering = Some(repository.of_other(other));
         }
     }
-    if let Some(repository) = answering {
-        timeout(ANSWER_MAX, wait_for_answer(&repository, state.system_id)).await.ok();
+    let mut warning = None;
+    if let Some(repository) = answering
+        && timeout(ANSWER_MAX, wait_for_answer(&repository, state.system_id)).await.is_err()
+    {
+        warning = Some(format!(
+            "cluster {other} has not answered, and is fenced once it reads the claim; if it runs a release before 0.8.0 and \
+             archives elsewhere, it never does, so stop it"
+        ));
     }
 
     // Until the repository knows, a restore takes the end that the cluster has recorded for its last commit.
-    let Some(own) = own else { return Ok(()) };
-    Ok(own.impatiently(own.note_successor(other, SuccessorKind::Dismissed)).await?)
+    if let Some(own) = own {
+        own.impatiently(own.note_successor(other, SuccessorKind::Dismissed)).await?;
+    }
+    Ok(warning)
 }
 
 /// Reads the line again after each change, until nothing is left to write. Returns whether `other` may still take writes.

@@ -8,14 +8,14 @@ use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_rules::lifecycle::Successors;
 use understudy_rules::replacement::{Kind, Request};
 use understudy_types::data_dir::RECOVERING;
-use understudy_types::{FileError, RevisionBump, SystemId};
+use understudy_types::{FileError, RevisionBump, SystemId, run_blocking};
 use understudy_wal::files::RealFiles;
 use understudy_wal::small_file;
 
-use super::archive::{self, OldArchive};
+use super::archive::{self, ArchiveGain, OldArchive};
 use super::majority::Listeners;
 use super::replay::Replayed;
-use super::{Survivor, state};
+use super::{Survivor, last_record, state};
 
 /// The content of the file `recovering`.
 #[derive(Serialize, Deserialize)]
@@ -50,10 +50,7 @@ impl<F: FnMut(Claim)> PausedData for Takeover<'_, F> {
         }
 
         let mut evidence = survivor.local_evidence(self.is_copy).await;
-        if let Some(problem) = replayed.gain.problem.as_ref().filter(|_| replayed.gain.has_fault) {
-            let why = format!("the archive cannot be replayed after {}: {problem}", replayed.cluster.end);
-            evidence.findings.push((Kind::LaterCommits, why));
-        }
+        evidence.findings.extend(fault_of(&replayed.gain));
         Ok(CaughtUp { cluster: replayed.cluster.clone(), has_grown: replayed.cluster.end != end, evidence })
     }
 
@@ -68,10 +65,22 @@ impl<F: FnMut(Claim)> PausedData for Takeover<'_, F> {
     }
 }
 
+fn fault_of(gain: &ArchiveGain) -> Option<(Kind, String)> {
+    let problem = gain.problem.as_ref().filter(|_| gain.has_fault)?;
+    Some((Kind::LaterCommits, format!("the archive cannot be replayed to its end: {problem}")))
+}
+
 impl Survivor {
     /// Returns the warnings, or why the survivor must not take over. Changes nothing.
     pub async fn check(&self, request: &Request) -> Result<Vec<String>, ReplacementError> {
-        self.replacement(request).check(self.local_evidence(request.is_copy()).await, None).await
+        let mut evidence = self.local_evidence(request.is_copy()).await;
+        let archive = OldArchive::open(&self.state, self.key_file.as_deref()).await;
+        let path = self.path.clone();
+        let history = archive.timelines();
+        if let Some((_, last)) = run_blocking(move || last_record(&path, &history)).await {
+            evidence.findings.extend(fault_of(&archive.preview(last.lsn, self.identity.segment_size).await));
+        }
+        self.replacement(request).check(evidence, None).await
     }
 
     pub(super) fn replacement(&self, request: &Request) -> Replacement {
