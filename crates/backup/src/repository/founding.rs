@@ -27,12 +27,16 @@ impl Repository {
         }
     }
 
-    /// Whether the last demotion is complete, and was not taken back.
-    async fn is_demoted(&self) -> Result<bool, RepositoryError> {
+    /// Whether the last demotion is complete, and the cluster has not gone on after it.
+    pub async fn is_demoted(&self) -> Result<bool, RepositoryError> {
         let notes = self.lifecycle().await?;
         let completed = notes.demotion.filter(|number| notes.ended.contains(&EndReason::Demotion(*number)));
         let Some(number) = completed else { return Ok(false) };
-        Ok(!matches!(self.outcome_of(number).await?, Some(Outcome::Cancelled { .. })))
+        Ok(match self.outcome_of(number).await? {
+            None => true,
+            Some(Outcome::Promoted(winner)) => !notes.successors.is_dismissed(winner),
+            Some(Outcome::Cancelled { .. }) => false,
+        })
     }
 
     /// A claim alone does not end a cluster: until a replacement has a backup, a restore needs those of the old cluster.
