@@ -31,7 +31,7 @@ pub(crate) mod surviving;
 pub(crate) mod wal;
 
 pub use self::command::EXIT_CODE_MAX;
-pub use self::continuation::LocalWal;
+pub use self::continuation::{Continuation, LocalWal};
 pub use self::error::ArchiveError;
 pub use self::history::ArchivedHistory;
 pub(crate) use self::index::needed_files;

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use understudy_engine::OpenError;
 use understudy_raft::ControlError;
 use understudy_store::StoreError;
+use understudy_types::OldRelease;
 use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
-use understudy_types::{OldRelease, quoted};
 
 use crate::directory::identity::{DataDirError, SALVAGE};
 use crate::exposure::Unprotected;
@@ -57,12 +57,9 @@ pub enum NodeError {
     /// The repository continues the WAL of a sole voter.
     #[error(
         "the data in {path} has gone back to an earlier state: {found}; it is not served, because it would hand out lower fencing \
-         tokens; to replay the later commits, run: understudy recover --data-dir {} --replace{}; to go back on purpose, restore \
-         that moment into another directory",
-        quoted(&.path.display().to_string()),
-        .spares.as_ref().map(|spares| format!("; prefer a takeover by the spare {spares}, which may have more")).unwrap_or_default()
+         tokens; to get the later commits, {advice}; to go back on purpose, restore that moment into another directory"
     )]
-    Outdated { path: PathBuf, found: String, spares: Option<String> },
+    Outdated { path: PathBuf, found: String, advice: String },
     #[error(
         "the data directory has vanished while the server ran ({what}); put it back, or start with an empty directory and replace \
          the member"

@@ -30,7 +30,7 @@ async fn a_reverted_sole_voter_stops_until_recover_has_replayed_what_came_later(
     let (mut cluster, archive) = reverted().await?;
     cluster.start_node("n1")?;
     ensure!(!cluster.wait_exit("n1").await?.success());
-    cluster.wait_for_log("n1", "to replay the later commits, run: understudy recover").await?;
+    cluster.wait_for_log("n1", "to get the later commits, run: understudy recover").await?;
 
     // The server remembers what it has found.
     archive.take_away()?;

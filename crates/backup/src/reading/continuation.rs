@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_types::{Position, SegmentSize, TimelineId};
 
@@ -22,14 +23,23 @@ pub struct LocalWal<'a> {
     pub segment_size: SegmentSize,
 }
 
+/// What a repository has after the WAL of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Continuation {
+    /// For people.
+    pub what: String,
+    /// The archived WAL does not lead there from the end of the node.
+    pub needs_restore: bool,
+}
+
 impl LocalWal<'_> {
-    /// Names what the backups in `repository` or the WAL in `archive` have after the end of this WAL. `None` if they have nothing,
+    /// What the backups in `repository` or the WAL in `archive` have after the end of this WAL. `None` if they have nothing,
     /// or if the node has a timeline or WAL of its own.
     pub async fn continuation_in(
         self,
         repository: &Repository,
         archive: &Repository,
-    ) -> Result<Option<String>, RepositoryError> {
+    ) -> Result<Option<Continuation>, RepositoryError> {
         match repository.check_undisputed().await {
             // The same positions may hold other commits there.
             Err(RepositoryError::Disputed { .. }) => return Ok(None),
@@ -51,16 +61,19 @@ impl LocalWal<'_> {
         reader.add_received().await.ok();
         let later = reader.locate(self.end.lsn).await?;
         if later.end() > self.end.lsn || later.missing.is_some() {
-            return Ok(Some(format!("WAL after {}", self.end.lsn)));
+            return Ok(Some(Continuation {
+                what: format!("WAL after {}", self.end.lsn),
+                needs_restore: later.missing.is_some(),
+            }));
         }
         if latest_of(history) > self.promised {
-            return Ok(Some(format!("timeline {}", latest_of(history))));
+            return Ok(Some(Continuation { what: format!("timeline {}", latest_of(history)), needs_restore: false }));
         }
 
         let Some(newest) = repository.manifest_names().await?.pop() else { return Ok(None) };
         let backup = repository.manifest_named(&newest).await?;
         let later = backup.filter(|backup| backup.at.lsn > self.end.lsn && backup.lies_on(history));
-        Ok(later.map(|backup| format!("backup {}", backup.id)))
+        Ok(later.map(|backup| Continuation { what: format!("backup {}", backup.id), needs_restore: true }))
     }
 }
 
@@ -97,7 +110,11 @@ mod tests {
     }
 
     /// The node's WAL ends within segment 3. The archive has the `segments`, each given by its timeline and number.
-    async fn continuation(own: &[HistoryEntry], archived: &[HistoryEntry], segments: &[(u32, u64)]) -> Option<String> {
+    async fn continuation(
+        own: &[HistoryEntry],
+        archived: &[HistoryEntry],
+        segments: &[(u32, u64)],
+    ) -> Option<Continuation> {
         let repository = Repository::in_store(Arc::new(InMemory::new()), SystemId::new(1));
         repository.put_histories(archived).await.unwrap();
         for &(timeline, number) in segments {
@@ -115,13 +132,13 @@ mod tests {
     async fn later_wal_or_a_later_timeline_continues_a_node() {
         let own = [promotion(1, within(1), 1)];
         let restarted = [promotion(1, within(1), 1), promotion(2, within(3), 2)];
-        let wal = Some(format!("WAL after {}", within(3)));
+        let wal = |needs_restore| Some(Continuation { what: format!("WAL after {}", within(3)), needs_restore });
 
         assert_eq!(continuation(&own, &own, &[(1, 2)]).await, None);
-        assert_eq!(continuation(&own, &own, &[(1, 2), (1, 3)]).await, wal);
-        assert_eq!(continuation(&own, &own, &[(1, 9)]).await, wal, "an expiry has removed the WAL in between");
-        assert_eq!(continuation(&own, &restarted, &[(2, 3)]).await, wal);
-        assert_eq!(continuation(&own, &restarted, &[]).await.as_deref(), Some("timeline 2"));
+        assert_eq!(continuation(&own, &own, &[(1, 2), (1, 3)]).await, wal(false));
+        assert_eq!(continuation(&own, &own, &[(1, 9)]).await, wal(true), "an expiry has removed the WAL in between");
+        assert_eq!(continuation(&own, &restarted, &[(2, 3)]).await, wal(false));
+        assert_eq!(continuation(&own, &restarted, &[]).await.unwrap().what, "timeline 2");
     }
 
     #[tokio::test]

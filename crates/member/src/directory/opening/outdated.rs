@@ -7,18 +7,19 @@
 //! A service manager restarts the stopped server again and again. The file `outdated` keeps the finding, so that the old data is
 //! not served at the first start at which the repository is away.
 
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use understudy_backup::reading::LocalWal;
+use understudy_backup::reading::{Continuation, LocalWal};
 use understudy_backup::repository::Repository;
 use understudy_engine::Engine;
 use understudy_rules::settings::ArchiveMode;
 use understudy_rules::state::ClusterState;
 use understudy_types::data_dir::OUTDATED;
-use understudy_types::{FileError, NodeId, Position, SystemId, TimelineId, WatchExt, run_blocking};
+use understudy_types::{FileError, NodeId, Position, SystemId, TimelineId, WatchExt, quoted, run_blocking};
 use understudy_wal::files::RealFiles;
 use understudy_wal::small_file;
 
@@ -35,7 +36,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 struct Finding {
     system_id: SystemId,
     wal_end: Position,
-    found: String,
+    found: Continuation,
 }
 
 /// Fails if the repository continues the WAL of `engine`. The node has promised to act for no timeline below `sealed`.
@@ -64,18 +65,38 @@ pub(super) async fn check(node: &NodeHandles, engine: &Engine, sealed: TimelineI
             None => Ok::<_, DataDirError>(None),
         }
     });
-    match found.await? {
-        Some(found) => Err(NodeError::Outdated { path: node.config.data_dir.clone(), found, spares: state.spares() }),
-        None => Ok(()),
+    let Some(Continuation { what, needs_restore }) = found.await? else { return Ok(()) };
+    Err(NodeError::Outdated {
+        path: node.config.data_dir.clone(),
+        found: format!("{} continues it with {what}", state.settings.archive_url),
+        advice: advice(node, state, needs_restore),
+    })
+}
+
+/// How to get the later commits.
+fn advice(node: &NodeHandles, state: &ClusterState, needs_restore: bool) -> String {
+    let argument = |path: &Path| quoted(&path.display().to_string());
+    let mut advice = if needs_restore {
+        let url = quoted(&state.settings.archive_url);
+        format!("run: understudy restore --from {url} --system-id {} --data-dir NEW_DIR --replace", state.system_id)
+    } else {
+        format!("run: understudy recover --data-dir {} --replace", argument(&node.config.data_dir))
+    };
+    if let Some(key_file) = node.config.archive_key_file.as_deref().filter(|_| state.settings.archive_encryption) {
+        advice += &format!(" --archive-key-file {}", argument(key_file));
     }
+    if let Some(spares) = state.spares() {
+        advice += &format!("; prefer a takeover by the spare {spares}, which may have more");
+    }
+    advice
 }
 
 fn is_sole_primary(state: &ClusterState, me: NodeId) -> bool {
     state.present_voters().into_iter().eq([me]) && state.primary().is_some_and(|primary| primary.node == me)
 }
 
-/// Says what the repository has after the WAL of this node; `None` if it has nothing, or does not answer.
-async fn ask_repository(node: &NodeHandles, engine: &Engine, sealed: TimelineId) -> Option<String> {
+/// What the repository has after the WAL of this node; `None` if it has nothing, or does not answer.
+async fn ask_repository(node: &NodeHandles, engine: &Engine, sealed: TimelineId) -> Option<Continuation> {
     let end = engine.wal().end();
     if timeout(SILENCE_MAX, is_still_sole_voter(node, end.timeline)).await != Ok(true) {
         return None;
@@ -95,7 +116,7 @@ async fn ask_repository(node: &NodeHandles, engine: &Engine, sealed: TimelineId)
     let error = loop {
         let answers = repository.answers();
         match timeout(SILENCE_MAX, &mut reading).await {
-            Ok(Ok(later)) => return later.map(|later| format!("{} continues it with {later}", repository.url())),
+            Ok(Ok(later)) => return later,
             Ok(Err(error)) => break error.to_string(),
             Err(_) if repository.answers() == answers => break format!("no answer within {SILENCE_MAX:?}"),
             Err(_) => {}
