@@ -20,6 +20,8 @@ pub struct LostCommit {
     pub end: ReachableEnd,
     /// When its segment was stored, as Unix time in microseconds by the clock of the repository.
     pub archived_us: i64,
+    /// The same for the first segment with any WAL after the fork.
+    pub continued_us: i64,
     /// The node whose archive has it; `None` for the archive that the nodes share.
     pub archive_of: Option<NodeName>,
 }
@@ -65,8 +67,9 @@ impl LostCommitSearch {
 
         // A new timeline may replace WAL that was searched already.
         let timelines = timelines(&archive, std::cmp::max_by_key(&self.inherited, &archived, |it| it.len()))?;
+        let fork = timelines.position(self.fork);
         if self.searched.0 != timelines.latest() {
-            self.searched = (timelines.latest(), timelines.position(self.fork));
+            self.searched = (timelines.latest(), fork);
         }
 
         let reader = Archive::along(archive, self.segment_size, Arc::new(timelines));
@@ -77,7 +80,9 @@ impl LostCommitSearch {
             let Some(summary) = summaries.next().await.transpose()? else { break };
             if let Some(&end) = summary.found.first() {
                 let archived_us = stored_at_us(&reader.repository, &segment).await?;
-                return Ok(Some(LostCommit { end, archived_us, archive_of }));
+                let first = reader.whole(self.segment_size.segment_of(fork));
+                let continued_us = stored_at_us(&reader.repository, &first).await?;
+                return Ok(Some(LostCommit { end, archived_us, continued_us, archive_of }));
             }
             summary.damage.map_or(Ok(()), Err)?;
             self.searched.1 = summary.last.map_or(self.searched.1, |last| last.lsn);

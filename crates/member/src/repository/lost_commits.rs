@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use understudy_backup::reading::{LostCommit, LostCommitSearch, time_text};
+use understudy_backup::repository::lifecycle::EndReason;
 use understudy_backup::repository::{Encryption, Repository};
 use understudy_rules::settings::ArchiveMode;
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::rewind::Cause;
-use understudy_types::{Position, quoted, unix_ms};
+use understudy_types::{Position, SystemId, quoted, unix_ms};
 
 use crate::node::NodeHandles;
 use crate::tasks::Task;
@@ -58,8 +59,10 @@ async fn report(node: &NodeHandles, state: &ClusterState) -> Option<()> {
     let mut search = LostCommitSearch::new(repository.clone(), has_node_archives, state.segment_size?, inherited, fork);
 
     let lost = loop {
+        let is_final = has_ended(&repository, state.system_id).await;
         match search.run().await {
             Ok(Some(lost)) => break lost,
+            Ok(None) if is_final => return None,
             Ok(None) => {}
             // The repository may have been lost with its site.
             Err(error) => tracing::debug!(%error, "cannot search the archive of the replaced cluster"),
@@ -67,12 +70,12 @@ async fn report(node: &NodeHandles, state: &ClusterState) -> Option<()> {
         sleep(pause_since(first.time_ms)).await;
     };
 
-    // A restore leaves out archived commits only on request.
-    let archived_ms = lost.archived_us / 1_000;
-    if first.rewind()?.cause == Cause::Restore && archived_ms <= first.time_ms {
+    // A restore ends before the end of the archive only at a target, after which the operator wants no commit.
+    if first.rewind()?.cause == Cause::Restore && lost.continued_us / 1_000 <= first.time_ms {
         return None;
     }
 
+    let archived_ms = lost.archived_us / 1_000;
     while unix_ms() < archived_ms.saturating_add(REPORT_MS) {
         // After `unfence`, the old cluster goes on, and has its commits.
         if repository.lifecycle().await.is_ok_and(|notes| notes.successors.is_dismissed(state.system_id)) {
@@ -82,6 +85,13 @@ async fn report(node: &NodeHandles, state: &ClusterState) -> Option<()> {
         sleep(pause_since(archived_ms)).await;
     }
     None
+}
+
+/// Whether the old cluster is known to have archived its last commit for the cluster `own`.
+async fn has_ended(repository: &Repository, own: SystemId) -> bool {
+    let Ok(notes) = repository.lifecycle().await else { return false };
+    notes.ended.contains(&EndReason::Claim(own))
+        || (notes.demotion.is_some() && repository.is_demoted().await.unwrap_or(false))
 }
 
 /// A bucket charges for each request, and news gets less likely with time.
