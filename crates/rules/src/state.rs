@@ -95,6 +95,10 @@ pub struct ClusterState {
     /// The names of removed members under which a new node may add itself, once.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub admitted_names: BTreeSet<NodeName>,
+    /// The initial members that a restored cluster has not added yet. Commits wait as if they were members
+    /// ([`crate::sync::StandbysNeeded`]). No command is accepted or rejected by this field, so 0.7.0 may ignore it.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub awaited_standbys: BTreeSet<NodeName>,
     /// The primary carries it out at its time.
     #[serde(default)]
     pub scheduled_switchover: Option<ScheduledSwitchover>,

@@ -1,7 +1,11 @@
 //! Nodes that all have the same command, with `auto_join` and `auto_replace` (INV-SELF-REPLACE, INV-IDENTITY).
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use cluster_tests::cluster::{Cluster, Options, WAIT_MAX};
+use cluster_tests::node_client::{put_request, random_request_id};
+use cluster_tests::view::View;
 
 use crate::backup::archive::Archive;
 use crate::backup::recovery::understudy;
@@ -87,5 +91,31 @@ async fn a_cluster_with_a_witness_is_restored_once_and_heals() -> Result<()> {
     for name in ["n3", "n2"] {
         lose_and_heal(&mut cluster, name).await?;
     }
+    tokio::try_join!(original.finish(), cluster.finish()).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_nodes_that_restore_acknowledge_nothing_on_one_disk() -> Result<()> {
+    let original = Cluster::start(&Options { names: vec!["a".to_owned()], ..Options::default() }).await?;
+    let archive = Archive::begin(&original).await?;
+    run(&original, &["backup", "create"]).await?;
+    archive.wait_complete(&original).await?;
+
+    let mut cluster = Cluster::prepare(&automatic(&["--restore-from", &archive.url(), "--restore-intent=copy"]))?;
+    cluster.start_all()?;
+    cluster.wait_for_log("n1", "restored the data").await?;
+    cluster.kill9("n2")?;
+    cluster.kill9("n3")?;
+
+    let waits = |view: &View| view.answer("n1")?.not_writable_reason.contains("needs 1 sync standby").then_some(());
+    cluster.wait_for("commits to wait", WAIT_MAX, waits).await?;
+    let commit = || put_request(random_request_id(), b"order", b"paid");
+    let early = cluster.client("n1", Duration::from_secs(2)).commit(commit()).await;
+    ensure!(early.is_err(), "a commit was acknowledged on one disk");
+
+    cluster.start_node("n2")?;
+    cluster.start_node("n3")?;
+    let primary = cluster.wait_settled().await?;
+    cluster.client(&primary, WAIT_MAX).commit(commit()).await?;
     tokio::try_join!(original.finish(), cluster.finish()).map(drop)
 }

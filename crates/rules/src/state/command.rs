@@ -275,6 +275,9 @@ pub struct Origin {
     pub predecessor: Option<Predecessor>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Rewind>,
+    /// See [`crate::state::ClusterState::awaited_standbys`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub awaited_standbys: BTreeSet<NodeName>,
 }
 
 impl Command {

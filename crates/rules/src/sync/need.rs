@@ -10,6 +10,8 @@
 //!
 //! So a cluster that could keep every commit on two disks through the loss of a standby always does. A smaller one would stop
 //! with its only standby, which is what mode `required` is for.
+//!
+//! A restored cluster begins with one member. The [other initial members](ClusterState::awaited_standbys) count before they join.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +41,8 @@ impl StandbysNeeded {
                     state.members.iter().filter(|(node, _)| **node != primary && state.leaving != Some(**node));
                 let among: BTreeSet<NodeId> =
                     others.filter(|(_, member)| member.may_be_sync_standby()).map(|(node, _)| *node).collect();
-                if among.len() >= 2 { Self { acks: 1, among } } else { Self::default() }
+                let possible = among.len() + state.awaited_standbys.len();
+                if possible >= 2 { Self { acks: 1, among } } else { Self::default() }
             }
             SyncMode::Preferred | SyncMode::Async => Self::default(),
         }
@@ -68,8 +71,9 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::failover::election::fixture::{Scenario, id, ids};
-    use crate::state::MemberKind;
+    use crate::failover::election::fixture::{Scenario, id, ids, member};
+    use crate::state::command::{Command, Outcome, apply};
+    use crate::state::{Member, MemberKind};
 
     fn need(cluster: Scenario) -> StandbysNeeded {
         StandbysNeeded::of(&cluster.state, id(1))
@@ -97,6 +101,52 @@ mod tests {
         ] {
             assert_eq!(need(cluster), StandbysNeeded::default());
         }
+    }
+
+    /// Adds a member. Returns how many acknowledgements commits need before its join ends, and afterwards.
+    fn join(state: &mut ClusterState, number: u64, kind: MemberKind) -> [u32; 2] {
+        let Member { name, address, tags, .. } = member(number);
+        let node = id(number);
+        let mut run = |command: &dyn Fn(_) -> Command| {
+            let command = command(state.generation);
+            assert!(matches!(apply(state, &command), Outcome::Applied { .. }), "{command}");
+            StandbysNeeded::of(state, id(1)).acks
+        };
+
+        run(&|generation| {
+            let (name, address, tags) = (name.clone(), address.clone(), tags.clone());
+            Command::AddMember { generation, node, name, address, kind, tags }
+        });
+        let during = run(&|generation| Command::AddVoter { generation, node });
+        [during, run(&|generation| Command::FinishJoin { generation, node })]
+    }
+
+    /// n1 has restored the data, and n2 and n3 are listed with it.
+    fn restored() -> ClusterState {
+        let awaited_standbys = [member(2).name, member(3).name].into();
+        ClusterState { awaited_standbys, election: None, ..Scenario::new(1).state }
+    }
+
+    #[test]
+    fn a_restored_cluster_of_three_needs_a_standby_before_one_has_joined() {
+        let mut state = restored();
+        assert_eq!(StandbysNeeded::of(&state, id(1)), StandbysNeeded { acks: 1, among: ids(&[]) });
+        assert_eq!(join(&mut state, 2, MemberKind::Regular), [1, 1]);
+        assert_eq!(join(&mut state, 3, MemberKind::Regular), [1, 1]);
+        assert!(state.awaited_standbys.is_empty());
+
+        let mut released = restored();
+        released.settings.synchronous_standby_names.clear();
+        assert_eq!(StandbysNeeded::of(&released, id(1)).acks, 0);
+    }
+
+    #[test]
+    fn a_listed_node_is_not_awaited_if_it_is_a_witness_or_another_one_takes_its_place() {
+        assert_eq!(join(&mut restored(), 3, MemberKind::Witness), [0, 0]);
+
+        let mut state = restored();
+        join(&mut state, 2, MemberKind::Regular);
+        assert_eq!(join(&mut state, 4, MemberKind::Witness), [0, 0]);
     }
 
     #[test]

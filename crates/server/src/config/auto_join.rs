@@ -68,7 +68,8 @@ impl ServerConfig {
 
         let given = SETTINGS.iter().filter(|setting| self.origins.contains_key(setting.name));
         let given_settings = given.map(|setting| (setting.name.to_owned(), setting.get(&self.settings))).collect();
-        Some(InitialRestore { request, given_settings })
+        let others = self.initial_cluster.iter().filter(|(name, _)| *name != self.name).cloned().collect();
+        Some(InitialRestore { request, given_settings, others })
     }
 }
 

@@ -120,6 +120,9 @@ impl DataOpener {
             if !is_automatic {
                 Bootstrapper::new(&self.node, is_restored).initialize_raft().await;
             }
+            if let Some(origin) = &mut founding.origin {
+                origin.awaited_standbys = join::automatic::awaited_standbys(&self.node).await;
+            }
             bootstrap::write_first_command(control, dialer, &config.initial_cluster, &founding).await;
         };
         tokio::select! {
@@ -151,6 +154,7 @@ impl DataOpener {
                     access: users::with_new_key(access)?,
                     predecessor,
                     rewind,
+                    awaited_standbys: [].into(),
                 };
                 let version_max = version.max(ClusterVersion::OLDEST);
                 InitialState { system_id, settings, origin: Some(Box::new(origin)), initial_users, version_max }

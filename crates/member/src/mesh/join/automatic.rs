@@ -14,12 +14,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::time::sleep;
 use understudy_backup::repository::{Encryption, Repository, RepositoryError};
 use understudy_backup::restore::Request;
 use understudy_rules::settings::{Settings, apply_changes};
 use understudy_types::data_dir::FORMER_PEERS;
-use understudy_types::{FileError, SystemId, WatchExt, run_blocking};
+use understudy_types::{FileError, NodeName, SystemId, WatchExt, run_blocking};
 use understudy_wal::files::{RealFiles, read_file};
 
 use super::{RETRY_INTERVAL, Refusal, ask_all, describe_added};
@@ -27,7 +28,7 @@ use crate::directory::identity::DataDirError;
 use crate::directory::moves::{self, Proof};
 use crate::directory::staging;
 use crate::error::NodeError;
-use crate::mesh::bootstrap::Bootstrapper;
+use crate::mesh::bootstrap::{Bootstrapper, identify, kind_of};
 use crate::node::{NodeConfig, NodeHandles};
 
 const RESTORE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -48,6 +49,8 @@ pub struct InitialRestore {
     pub request: Request,
     /// The cluster settings that were given to the server, by name.
     pub given_settings: BTreeMap<String, String>,
+    /// The other nodes of `initial_cluster` with their addresses. They join the restored cluster.
+    pub others: Vec<(NodeName, String)>,
 }
 
 impl InitialRestore {
@@ -136,6 +139,25 @@ async fn restore_in_turn(node: &NodeHandles, founder: &mut Bootstrapper<'_>, res
         sleep(RESTORE_RETRY_INTERVAL).await;
     }
     false
+}
+
+/// The other initial members that could be sync standbys of the cluster that this node creates with `restore_from`. One that does not
+/// answer counts. A survivor awaits nobody, because the others are lost.
+pub(crate) async fn awaited_standbys(node: &NodeHandles) -> BTreeSet<NodeName> {
+    let Some(AutoJoin { is_survivor: false, restore: Some(restore), .. }) = &node.config.auto_join else {
+        return BTreeSet::new();
+    };
+
+    let asked = Vec::from_iter(restore.others.iter().map(|(_, address)| identify(&node.machine.dialer, address)));
+    let answers = join_all(asked).await;
+
+    let mut awaited = BTreeSet::new();
+    for ((name, _), answer) in restore.others.iter().zip(answers) {
+        if answer.is_none_or(|answer| kind_of(&answer).is_relied_on() && !answer.no_sync) {
+            awaited.insert(name.clone());
+        }
+    }
+    awaited
 }
 
 /// Asks to join whenever this node is not a member. Returns when it is a former member whose name is admitted again.

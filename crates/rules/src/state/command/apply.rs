@@ -336,6 +336,7 @@ fn continue_from(next: ClusterState, origin: &Origin) -> Result<ClusterState, Re
         history: origin.history.clone(),
         former_members: origin.former_members.clone(),
         predecessor: origin.predecessor.clone(),
+        awaited_standbys: origin.awaited_standbys.clone(),
         election: Some(Election {
             timeline,
             reason: origin.reason.clone(),

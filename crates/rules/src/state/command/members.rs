@@ -79,9 +79,14 @@ pub(super) fn add_member(state: &ClusterState, node: NodeId, new: Member) -> Res
     }
 
     let mut next = state.clone();
+    let is_awaited = next.awaited_standbys.remove(&new.name);
     if new.kind.gets_vote() {
         check_voters_settled(state)?;
         next.joining = Some(node);
+        // The cluster has a standby, and grows by another node than its list had. The rest of that list may never come.
+        if !is_awaited && state.members.values().filter(|member| member.may_be_sync_standby()).count() > 1 {
+            next.awaited_standbys.clear();
+        }
     }
     next.admitted_names.remove(&new.name);
     next.members.insert(node, new);

@@ -137,6 +137,7 @@ fn bootstrap_with_data(members: &[u64], history: Vec<HistoryEntry>) -> Command {
         predecessor: None,
         access: Default::default(),
         rewind: None,
+        awaited_standbys: [].into(),
     }));
     command
 }
