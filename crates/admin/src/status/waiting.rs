@@ -77,7 +77,10 @@ pub(super) fn with_way_out(why: String, cluster: &ClusterState) -> String {
     if cluster.settings.sync_mode != SyncMode::Preferred || !is_needed {
         return why;
     }
-    format!("{why}; wait until a standby has caught up, or {}", cluster.how_to_go_on_alone())
+
+    let awaited = Vec::from_iter(cluster.awaited_standbys.iter().map(ToString::to_string)).join(" or ");
+    let standby = if awaited.is_empty() { "a standby".to_owned() } else { format!("a standby such as {awaited}") };
+    format!("{why}; wait until {standby} has caught up, or {}", cluster.how_to_go_on_alone())
 }
 
 /// Which waits the request ends.

@@ -141,6 +141,19 @@ mod tests {
     }
 
     #[test]
+    fn nobody_is_awaited_after_the_removal_of_a_voter() {
+        let mut state = restored();
+        state.awaited_standbys.insert(member(4).name);
+        join(&mut state, 2, MemberKind::Regular);
+
+        let removal = Command::RemoveMember { generation: state.generation, node: id(2) };
+        apply(&mut state, &removal);
+        let end = Command::DropMember { generation: state.generation, node: id(2) };
+        apply(&mut state, &end);
+        assert_eq!(StandbysNeeded::of(&state, id(1)).acks, 0);
+    }
+
+    #[test]
     fn a_listed_node_is_not_awaited_if_it_is_a_witness_or_another_one_takes_its_place() {
         assert_eq!(join(&mut restored(), 3, MemberKind::Witness), [0, 0]);
 

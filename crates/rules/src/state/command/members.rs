@@ -167,6 +167,10 @@ pub(super) fn drop_member(state: &ClusterState, node: NodeId) -> Result<ClusterS
         return Err(Rejection::StillNeeded { name: former.name, why });
     }
     let mut next = state.clone();
+    if former.voter {
+        // An operator has made the cluster smaller, so the rest of its initial list may never come.
+        next.awaited_standbys.clear();
+    }
     if !state.leaving_stays {
         forget(&mut next, node);
         return Ok(next);
