@@ -104,6 +104,8 @@ pub struct Plan {
     pub is_delayed: bool,
     /// They join before the first fault.
     pub non_voters: Vec<String>,
+    /// The `sync_mode` in which the first non-voter is a synchronous spare; `None` if it is not.
+    pub sync_spare: Option<&'static str>,
     pub surroundings: Surroundings,
     /// See [`Plan::harsh`].
     pub is_harsh: bool,
@@ -238,6 +240,7 @@ impl Plan {
             any_node,
             is_delayed,
             non_voters: Vec::new(),
+            sync_spare: None,
             surroundings: Surroundings::default(),
             is_harsh: false,
             has_flapping_node: false,
@@ -246,7 +249,7 @@ impl Plan {
         }
     }
 
-    /// Adds one or two non-voters. The second one may stream from the first.
+    /// Adds one or two non-voters. The second one may stream from the first. The first one of a sole voter is often synchronous.
     pub fn with_non_voters(mut self, random: &mut Random) -> Plan {
         let has_sites = self.options.node_arguments.values().flatten().any(|argument| argument == "--site");
         for name in ["r1", "r2"].into_iter().take(random.pick(&[1, 1, 2])) {
@@ -264,6 +267,14 @@ impl Plan {
         if self.non_voters.len() > 1 && random.pick(&[true, false]) {
             self.options = self.options.node("r2", &["--upstream", "r1"]);
             self.text += " in a cascade";
+        }
+
+        // No other voter could join beside a synchronous spare.
+        if self.options.names.len() == self.non_voters.len() + 1 {
+            self.sync_spare = random.pick(&[None, Some("preferred"), Some("required"), Some("required")]);
+        }
+        if let Some(mode) = self.sync_spare {
+            self.text += &format!(", r1 is synchronous in mode {mode}");
         }
         self
     }

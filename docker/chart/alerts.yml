@@ -36,10 +36,11 @@ groups:
         labels: {severity: page}
         annotations: {summary: "The data of {{ $labels.member }} differs from that of other members", what_to_do: "understudy verify"}
       - alert: UnderstudyNoSyncStandby
-        # A sole voter with non-voters never has one.
+        # A sole voter with non-voters has one only if a spare is named.
         expr: >-
           max by (cluster) (understudy_sync_standbys and on (cluster, instance) understudy_role{role="primary"} == 1) == 0
-          unless (count by (cluster) (max by (cluster, member) (understudy_member_non_voter) == 0) == 1 and max by (cluster) (understudy_member_non_voter) == 1)
+          unless (count by (cluster) (max by (cluster, member) (understudy_member_non_voter) == 0) == 1 and max by (cluster) (understudy_member_non_voter) == 1
+          unless max by (cluster) (understudy_member_sync_state{sync_state="potential"}) == 1)
         for: 5m
         labels: {severity: page}
         annotations: {summary: "Only the primary has the last commits", what_to_do: "understudy sync"}

@@ -40,3 +40,20 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 2m
         exp_samples: [{labels: '{alertname="UnderstudyNoWrites"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'understudy_role{cluster="named", instance="a", role="primary"}', values: 1x10}
+      - {series: 'understudy_sync_standbys{cluster="named", instance="a"}', values: 0x10}
+      - {series: 'understudy_member_non_voter{cluster="named", instance="a", member="a"}', values: 0x10}
+      - {series: 'understudy_member_non_voter{cluster="named", instance="a", member="b"}', values: 1x10}
+      - {series: 'understudy_member_sync_state{cluster="named", instance="a", member="b", sync_state="potential"}', values: 1x10}
+
+      - {series: 'understudy_role{cluster="unnamed", instance="a", role="primary"}', values: 1x10}
+      - {series: 'understudy_sync_standbys{cluster="unnamed", instance="a"}', values: 0x10}
+      - {series: 'understudy_member_non_voter{cluster="unnamed", instance="a", member="a"}', values: 0x10}
+      - {series: 'understudy_member_non_voter{cluster="unnamed", instance="a", member="b"}', values: 1x10}
+      - {series: 'understudy_member_sync_state{cluster="unnamed", instance="a", member="b", sync_state="potential"}', values: 0x10}
+    promql_expr_test:
+      - expr: count by (cluster) (ALERTS{alertname="UnderstudyNoSyncStandby", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: [{labels: '{cluster="named"}', value: 1}]

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use understudy_api::v1::{StatusResponse, SyncMode};
+use understudy_api::status::is_sync_spare;
+use understudy_api::v1::{MemberStatus, StatusResponse, SyncMode};
 
 use crate::view::member;
 
@@ -47,13 +48,22 @@ pub fn must_accept_writes(names: &[String], latest: &StatusResponse, broken: &Br
             let reaches = |other: &&String| !broken.links.contains(&((*one).clone(), (*other).clone()));
             !broken.nodes.contains(*one) && group.iter().all(reaches)
         };
+        let is_working_spare = |member: &&MemberStatus| {
+            let is_reached = |voter: &&String| !broken.links.contains(&((*voter).clone(), member.name.clone()));
+            is_sync_spare(member)
+                && !names.contains(&member.name)
+                && works(&&member.name)
+                && group.iter().all(is_reached)
+        };
+        let spares = latest.members.iter().filter(is_working_spare).count();
         let has_primary = group.iter().any(|name| **name == latest.primary);
         let has_everything =
             has_primary || (!latest.failover_off && group.iter().filter(|name| is_listed(name)).count() >= qualifying);
         2 * group.len() > names.len()
             && group.iter().all(works)
             && has_everything
-            && (standbys_needed == 0 || group.iter().filter(|name| may_be_listed(name)).count() > standbys_needed)
+            && (standbys_needed == 0
+                || group.iter().filter(|name| may_be_listed(name)).count() + spares > standbys_needed)
     };
     // Tries every set of nodes; the bits of `set` select its members.
     (0_usize..1 << names.len()).any(|set| {
@@ -65,7 +75,7 @@ pub fn must_accept_writes(names: &[String], latest: &StatusResponse, broken: &Br
 
 #[cfg(test)]
 mod tests {
-    use understudy_api::v1::{MemberStatus, SyncStatus};
+    use understudy_api::v1::SyncStatus;
 
     use super::*;
 

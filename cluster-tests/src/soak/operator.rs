@@ -67,6 +67,10 @@ pub fn operate(cluster: &Cluster, plan: &Plan, restarts: Restarts) -> impl Futur
     let lacks_spare = cluster.voters_with_data().len() < voters || (plan.is_delayed && voters == 3);
     // Only the round swaps the roles of a sole voter and its spare, because it must know who votes.
     let names = if voters == 1 { cluster.voters() } else { cluster.expected() };
+    let mut settings = SETTINGS.to_vec();
+    if plan.sync_spare.is_some() {
+        settings.retain(|(name, _)| !name.starts_with("sync"));
+    }
     let (mut random, time) = (Random::new(!plan.seed), plan.time);
     async move {
         loop {
@@ -76,7 +80,7 @@ pub fn operate(cluster: &Cluster, plan: &Plan, restarts: Restarts) -> impl Futur
             let named = random.pick(&names.iter().map(String::as_str).collect::<Vec<_>>());
             let to = random.pick(&["", named]);
             let outcome = match action {
-                Action::Set => set(client, random.pick(&SETTINGS), voters, lacks_spare).await,
+                Action::Set => set(client, random.pick(&settings), voters, lacks_spare).await,
                 Action::SwitchOver => client.switchover(to).await.map(|done| format!("{done:?}")),
                 Action::Schedule => {
                     client.schedule_switchover(to, Some(time() + AHEAD)).await.map(|done| done.scheduled)

@@ -123,6 +123,13 @@ impl<'a> Round<'a> {
             self.settle().await?;
         }
 
+        if let Some(mode) = self.plan.sync_spare {
+            self.turn("synchronous_standby_names", "n1, r1").await?;
+            self.turn("sync_mode", mode).await?;
+            self.report.count("sync-spare");
+            self.settle().await?;
+        }
+
         let first = self.scenario.workload.progress().timeline();
         // With every third seed, no operator acts meanwhile.
         let is_idle = self.plan.seed.is_multiple_of(3);
@@ -336,6 +343,10 @@ impl<'a> Round<'a> {
             self.check_writes().await?;
             let view = self.scenario.cluster.view().await;
             if view.settled(&names, self.plan.options.listed).is_some() {
+                if self.plan.sync_spare.is_some() && !self.newcomers.is_empty() {
+                    // Commits may have waited for the spare until now.
+                    self.last_change = self.scenario.workload.recorder.now();
+                }
                 self.may_exit.clear();
                 self.newcomers.clear();
                 return Ok(());

@@ -8,3 +8,4 @@ mod join;
 pub mod members;
 pub mod non_voters;
 mod spare;
+mod sync_spare;

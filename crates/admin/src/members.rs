@@ -15,14 +15,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
-use understudy_member::mesh::bootstrap::{check_move, identify, identify_new};
+use understudy_member::mesh::bootstrap::{check_move, identify, identify_new, runs_at};
 use understudy_member::mesh::join::JoinService;
 use understudy_member::node::NodeHandles;
 use understudy_member::view::NodeView;
 use understudy_raft::ProposeError;
 use understudy_rules::access::Caller;
 use understudy_rules::state::command::{Command, Outcome, Rejection, StillCounted, apply};
-use understudy_rules::state::{ClusterState, majority};
+use understudy_rules::state::{ClusterState, HistoryEntry, majority};
+use understudy_rules::sync::StandbysNeeded;
 use understudy_types::text::shown;
 use understudy_types::{Generation, NodeId, WatchExt, WatchReceiverExt, address};
 
@@ -145,6 +146,7 @@ async fn remove(
         let view = node.view.get();
         permit.check(&view.cluster)?;
         check_majority_without(&view, leaves, REMOVAL)?;
+        check_spare_not_needed(&view, leaves)?;
         let command = Command::RemoveMember { generation: view.cluster.generation, node: leaves };
         // The primary hands over only if nothing else is in the way. It may also have been promoted during its removal.
         let outcome = apply(&mut ClusterState::clone(&view.cluster), &command);
@@ -204,9 +206,34 @@ fn check_majority_without(view: &NodeView, leaves: NodeId, asked: &str) -> Resul
     let (name, count) = (view.cluster.name_of(leaves), others.len());
     let silent: Vec<String> = others.iter().filter(|id| !runs(id)).map(|id| view.cluster.name_of(*id)).collect();
     let silent = silent.join(", ");
-    let why =
-        format!("without {name} only {running} of {count} voters would run; bring back or replace {silent} first");
+    let why = match count {
+        1 => format!("without {name} no voter would run; bring back {silent} first"),
+        _ => format!("without {name} only {running} of {count} voters would run; bring back or replace {silent} first"),
+    };
     Err(RpcError::refused(asked, &why))
+}
+
+/// The removal of a synchronous spare must not stop the writes. If the spare is down, they have stopped already.
+fn check_spare_not_needed(view: &NodeView, leaves: NodeId) -> Result<(), RpcError> {
+    let cluster = &view.cluster;
+    let is_working_spare = cluster.is_sync_spare(leaves) && view.health.runs(leaves);
+    let is_needed = |primary: &HistoryEntry| !StandbysNeeded::of(cluster, primary.node).is_met(|node| *node != leaves);
+    if !is_working_spare || !cluster.primary().is_some_and(is_needed) {
+        return Ok(());
+    }
+
+    let name = cluster.name_of(leaves);
+    let why = format!("commits would wait for the spare {name}; name another one, or {}", cluster.how_to_go_on_alone());
+    Err(RpcError::refused(REMOVAL, &why))
+}
+
+/// Fails unless `member` answers now. It is about to become necessary, and its last heartbeat may be as old as `primary_timeout`.
+pub(crate) async fn check_answers(node: &NodeHandles, member: NodeId, asked: &str) -> Result<(), RpcError> {
+    let cluster = node.view.with(|view| Arc::clone(&view.cluster));
+    if runs_at(&node.machine.dialer, member, &cluster.address_of(member).unwrap_or_default()).await {
+        return Ok(());
+    }
+    Err(RpcError::refused(asked, &format!("{} does not answer; see understudy status", cluster.name_of(member))))
 }
 
 /// Asks Raft even if the name seems to need no admission, because this node may not know of its removal yet.

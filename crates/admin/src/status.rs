@@ -41,7 +41,7 @@ pub use self::prepared::prepared_status;
 use self::primary::Primary;
 pub use self::primary::{replication_of, too_few_connected};
 use crate::doctor::security_warnings;
-use crate::switchover::missing_majority;
+use crate::switchover::{missing_majority, voter_of_raft_only};
 use crate::{Admin, schedule, verify};
 
 impl Admin {
@@ -70,7 +70,7 @@ pub(crate) fn whole_status(node: &NodeHandles) -> v1::StatusResponse {
         view.engine.as_ref().and_then(write_queue::oldest_invisible).map(convert::duration_message);
     if let Some(primary) = Primary::of(&view, &node.upstream) {
         if let Some(why) = waiting::too_few_connected(&primary).filter(|_| status.writable) {
-            (status.writable, status.not_writable_reason) = (false, why);
+            (status.writable, status.not_writable_reason) = (false, missing_majority(&view).unwrap_or(why));
         }
         let waiting = waiting::waiting(&primary, 1);
         status.waiting_commits = waiting.total;
@@ -135,7 +135,7 @@ fn state(view: &NodeView, id: NodeId) -> v1::MemberState {
     }
 }
 
-fn sync_state(cluster: &ClusterState, id: NodeId, member: &Member, role: v1::MemberRole) -> v1::SyncState {
+fn sync_state(cluster: &ClusterState, id: NodeId, role: v1::MemberRole) -> v1::SyncState {
     if role != v1::MemberRole::Standby {
         return v1::SyncState::Unspecified;
     }
@@ -147,7 +147,7 @@ fn sync_state(cluster: &ClusterState, id: NodeId, member: &Member, role: v1::Mem
         };
     }
     let site = cluster.primary().map_or("", |primary| cluster.site_of(primary.node));
-    let is_named = names.is_some_and(|names| names.priority_of(member, site).is_some());
+    let is_named = names.is_some_and(|names| names.priority(id, site, cluster).is_some());
     if is_named { v1::SyncState::Potential } else { v1::SyncState::Async }
 }
 
@@ -170,7 +170,7 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
         peer_address: member.address.clone(),
         role: role.into(),
         state: if view.recovery.is_some() { v1::MemberState::Recovering } else { state(view, id) }.into(),
-        sync_state: sync_state(&view.cluster, id, member, role).into(),
+        sync_state: sync_state(&view.cluster, id, role).into(),
         voter: member.voter,
         raft_role: match (leader, member.voter) {
             (true, _) => v1::RaftRole::Leader,
@@ -181,7 +181,7 @@ fn member_status(view: &NodeView, id: NodeId, member: &Member, primary_end: Lsn)
         non_voter,
         // So programs that know no non-voters do not take it for a candidate or a sync standby.
         failover_priority: if non_voter { 0 } else { member.tags.failover_priority },
-        no_sync: non_voter || member.tags.no_sync,
+        no_sync: member.tags.no_sync || (non_voter && !view.cluster.is_sync_spare(id)),
         site: member.tags.site.clone(),
         upstream: member.tags.upstream.as_ref().map_or_else(String::new, ToString::to_string),
         relayed: view.relayed_report(id).is_some(),
@@ -322,12 +322,13 @@ pub fn recent_elections(cluster: &ClusterState) -> usize {
 }
 
 /// For people: which vote is moving.
-fn voters_change(cluster: &ClusterState) -> Option<String> {
+fn voters_change(view: &NodeView) -> Option<String> {
+    let cluster = &view.cluster;
     let voters = cluster.names_of(&cluster.present_and_future_voters().collect());
     let change = match cluster.leaving.filter(|_| cluster.leaving_stays) {
         Some(node) => format!("{} is giving up its vote", cluster.name_of(node)),
         None if cluster.is_swapping => format!("{} are swapping their roles", voters.join(" and ")),
-        None => return None,
+        None => format!("{} is getting a vote", cluster.name_of(voter_of_raft_only(view)?)),
     };
     Some(if voters.len() == 2 { format!("{change}; meanwhile two nodes vote, and writes need both") } else { change })
 }
@@ -391,7 +392,7 @@ fn status(view: &NodeView, configured_name: &NodeName, confirmed_here: bool) -> 
             repository: deciding_url(&cluster.settings).unwrap_or_default().to_owned(),
         }),
         scheduled: scheduled(cluster),
-        voters_change: voters_change(cluster).unwrap_or_default(),
+        voters_change: voters_change(view).unwrap_or_default(),
         verification: verify::status(cluster),
         reseed: cluster.reseed.as_ref().map_or_else(String::new, |order| order.describe(cluster)),
         failover_off: !cluster.settings.automatic_failover,

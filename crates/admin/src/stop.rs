@@ -14,7 +14,7 @@ use understudy_member::mesh::bootstrap::identify;
 use understudy_member::node::{NodeHandles, StopMode, StopOrder};
 use understudy_rules::access::Caller;
 use understudy_rules::failover::election::after_failure;
-use understudy_rules::failover::tolerance::shortage;
+use understudy_rules::failover::tolerance::{Shortage, shortage};
 use understudy_types::text::without_credentials;
 use understudy_types::{NodeId, WatchExt, run_blocking};
 
@@ -89,9 +89,10 @@ async fn check_not_needed(node: &NodeHandles, mode: StopMode) -> Result<(), RpcE
     let view = node.view.get();
     let cluster = &view.cluster;
     let mut running: BTreeSet<NodeId> =
-        cluster.present_and_future_voters().filter(|id| view.health.runs(*id)).collect();
+        cluster.present_and_future_voters().chain(cluster.sync_spares()).filter(|id| view.health.runs(*id)).collect();
     let has_other_voters = !cluster.is_non_voter(view.me) && !cluster.has_sole_voter();
-    if !has_other_voters || view.waiting_for.is_some() || missing_majority(&view).is_some() {
+    let may_be_needed = has_other_voters || cluster.is_sync_spare(view.me);
+    if !may_be_needed || view.waiting_for.is_some() || missing_majority(&view).is_some() {
         return Ok(());
     }
     running.remove(&view.me);
@@ -105,7 +106,9 @@ async fn check_not_needed(node: &NodeHandles, mode: StopMode) -> Result<(), RpcE
         }
     }
     let (name, is_crash) = (&node.config.name, mode == StopMode::Immediate && view.primary_of.is_some());
-    let why = match shortage(cluster, &view.health, &running) {
+    // A spare can be missed only as a standby. It may be stopped in order to take over from a primary that has just failed.
+    let is_missed = |shortage: &Shortage| has_other_voters || matches!(shortage, Shortage::Standbys { .. });
+    let why = match shortage(cluster, &view.health, &running).filter(is_missed) {
         Some(shortage) => format!("{}without {name}, {shortage}", stopping.concat()),
         None if is_crash && (!cluster.settings.automatic_failover || after_failure(cluster, &view.health).is_err()) => {
             format!(

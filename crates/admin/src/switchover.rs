@@ -41,7 +41,7 @@ use understudy_rules::state::command::{Command, Outcome};
 use understudy_types::{Lsn, NodeId, NodeName, TimelineId, WatchExt};
 
 pub(crate) use self::failover::fail_over;
-pub(crate) use self::majority::{LOST_FOR_GOOD, missing_majority, require_majority};
+pub(crate) use self::majority::{LOST_FOR_GOOD, missing_majority, require_majority, voter_of_raft_only};
 use self::outcome::{ElectionResult, Goal, audit, wait_for_primary};
 pub use self::swap::end_swaps;
 use crate::permit::{Authorizer, Permit};

@@ -27,6 +27,19 @@ pub fn present_and_future_voters(status: &v1::StatusResponse) -> impl Iterator<I
     status.members.iter().filter(|member| !member.non_voter)
 }
 
+/// Whether the member is a non-voter that counts as a sync standby, whether it is on the sync list now or not.
+pub fn is_sync_spare(member: &v1::MemberStatus) -> bool {
+    use v1::SyncState::{Potential, Quorum, Sync};
+    member.non_voter && !member.no_sync && matches!(member.sync_state(), Sync | Quorum | Potential)
+}
+
+/// Whether commits wait if this synchronous spare is away.
+pub fn is_needed_spare(status: &v1::StatusResponse, member: &v1::MemberStatus) -> bool {
+    let Some(sync) = status.sync.as_ref().filter(|sync| sync.mode() == v1::SyncMode::Required) else { return false };
+    let others = status.members.iter().filter(|it| it.name != member.name && is_sync_spare(it) && is_healthy(it));
+    is_sync_spare(member) && u32::try_from(others.count()).is_ok_and(|others| others < sync.acks)
+}
+
 pub fn show_waiting(member: &mut v1::MemberStatus, why: &str) {
     member.set_state(v1::MemberState::StaysOut);
     member.waiting = true;

@@ -32,7 +32,8 @@ use understudy_rules::state::ClusterState;
 use understudy_store::marked_damage;
 use understudy_types::data_dir::{DAMAGED, STORE, WAL, WAL_WATERMARK};
 use understudy_types::{
-    Lsn, NodeName, ReplicationName, RevisionBump, TimelineHistory, TimelineId, WatchExt, run_blocking,
+    Lsn, NodeName, ReplicationName, RevisionBump, SyncMode, TimelineHistory, TimelineId, WatchExt, command_for,
+    run_blocking,
 };
 use understudy_wal::files::RealFiles;
 use understudy_wal::placement::check_link;
@@ -242,7 +243,13 @@ impl Survivor {
             Err(refusal) => return Ok(Err(refusal)),
         };
         let Promoted { cluster, is_complete, warnings } = promoted;
-        let warnings = warnings.into_iter().map(|(_, text)| text).chain(ownership::start_as_owner(&data_dir)).collect();
+        let mut warnings = Vec::from_iter(warnings.into_iter().map(|(_, text)| text));
+        warnings.extend(ownership::start_as_owner(&data_dir));
+        if !is_complete {
+            let is_damaged = self.is_damaged || self.damage.is_some();
+            warnings.extend(self.state.last_setting_seen(self.identity.node_id, is_damaged));
+        }
+        warnings.extend(commits_will_wait(&cluster));
 
         let described = cluster.clone();
         run_blocking(move || {
@@ -255,6 +262,19 @@ impl Survivor {
         let Replayed { gain, leftovers, kept_slots, .. } = takeover.replayed;
         Ok(Ok(RecoveryReport { cluster, is_complete, intact, old_store, gain, leftovers, kept_slots, warnings }))
     }
+}
+
+/// The new cluster has one member, and inherits the settings. `None` unless they make its commits wait.
+fn commits_will_wait(cluster: &NewCluster) -> Option<String> {
+    let settings = &cluster.settings;
+    if settings.sync_mode != SyncMode::Required || settings.synchronous_standby_names.is_empty() {
+        return None;
+    }
+
+    let release = command_for(cluster.system_id, "config set synchronous_standby_names=''");
+    Some(format!(
+        "the new cluster inherits sync_mode=required, so commits wait until a standby has joined; to release them, run: {release}"
+    ))
 }
 
 /// Why a server would not take the WAL in `data_dir` for that of its node. `None` also if the WAL or the promises are lost, which

@@ -65,7 +65,7 @@ pub struct ClusterState {
     /// The sync-standby list.
     ///
     /// Invariant: outside mode `async`, each acknowledged commit is on the primary, and on `acks` of these members, or on all if they
-    /// are fewer (INV-DURABLE). The primary, witnesses and non-voters are never on it.
+    /// are fewer (INV-DURABLE). The primary and witnesses are never on it, and a non-voter only as a [spare](crate::sync::spare).
     pub sync: SyncList,
     pub settings: Settings,
     /// The damage epoch of each node when its damage was last cleared. Acknowledgements from a smaller damage epoch do
@@ -79,6 +79,10 @@ pub struct ClusterState {
     /// has joined.
     #[serde(default)]
     pub joining: Option<NodeId>,
+    /// The same as `joining`, if that member makes the cluster larger: it is no replacement, and was not awaited. No command is
+    /// accepted or rejected by this field, so 0.7.0 may ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newcomer: Option<NodeId>,
     /// The member that is leaving the voters (see [`crate::members::membership`]). No other voter can be added until this has
     /// ended, and a repair cancels it.
     #[serde(default)]
@@ -190,7 +194,7 @@ impl Member {
         self.kind.is_relied_on() && self.tags.failover_priority > 0
     }
 
-    /// Whether its configuration lets commits wait for the member.
+    /// Whether its configuration lets commits wait for the member. For a non-voter, see [`ClusterState::is_sync_spare`].
     pub fn may_be_sync_standby(&self) -> bool {
         self.kind.is_relied_on() && !self.tags.no_sync
     }

@@ -5,6 +5,7 @@
 //! | `names` | the parser for `synchronous_standby_names` (PostgreSQL's syntax) |
 //! | `named` | whether the members can satisfy this setting at all |
 //! | `need` | the standbys without which commits wait |
+//! | [`spare`] | when a non-voter is a sync standby |
 //! | `rule` | the safe LSN that results from a list and the acknowledgements |
 //! | `wanted` | the list that results from the setting, the mode and the connected standbys |
 //! | `applied` | the relevant part of the applied cluster state |
@@ -27,6 +28,7 @@ mod named;
 mod names;
 mod need;
 mod rule;
+pub mod spare;
 mod standbys;
 mod status;
 mod waiting;

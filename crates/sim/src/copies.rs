@@ -63,15 +63,18 @@ impl Copies {
     }
 
     fn satisfies(&self, state: &ClusterState, commit: Position) -> bool {
-        // A cluster with the default rule and three members that hold data has every commit on two disks.
+        // Whatever the sync list says, every commit is on two disks in mode `required`, also with a spare, and in mode `preferred`
+        // with three members that hold data.
         let settings = &state.settings;
-        let holders =
-            state.members.iter().filter(|(node, it)| it.may_be_sync_standby() && state.leaving != Some(**node));
-        let is_default = settings.sync_mode == SyncMode::Preferred && !settings.synchronous_standby_names.is_empty();
-        if is_default
-            && holders.count() >= 3
-            && state.members.keys().filter(|node| self.has(**node, commit)).count() < 2
-        {
+        let is_settled = |node: &NodeId| ![state.leaving, state.newcomer].contains(&Some(*node));
+        let holders = state.members.iter().filter(|(node, it)| it.may_be_sync_standby() && is_settled(node));
+        let needs_two = match settings.sync_mode {
+            _ if settings.synchronous_standby_names.is_empty() => false,
+            SyncMode::Required => true,
+            SyncMode::Preferred => holders.count() >= 3,
+            SyncMode::Async => false,
+        };
+        if needs_two && state.members.keys().filter(|node| self.has(**node, commit)).count() < 2 {
             return false;
         }
 

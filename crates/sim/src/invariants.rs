@@ -150,8 +150,10 @@ fn check_non_voters(before: &ClusterState, after: &ClusterState) -> Result<()> {
             |kind: MemberKind| kind == member.kind || (moves_vote && kind.has_data() && member.kind.has_data());
         ensure!(earlier.is_none_or(may_be), "INV-NON-VOTER: {name} has changed its kind");
 
+        // A spare that no longer counts stays on the list until the primary has taken it off.
+        let is_newly_listed = after.sync.members.contains(node) && !before.sync.members.contains(node);
         let is_counted = member.voter
-            || after.sync.members.contains(node)
+            || (is_newly_listed && !after.is_sync_spare(*node))
             || after.primary().is_some_and(|primary| primary.node == *node)
             || after.joining == Some(*node);
         ensure!(member.kind.gets_vote() || !is_counted, "INV-NON-VOTER: the cluster depends on {name}");
@@ -165,8 +167,10 @@ fn check_replacement(before: &ClusterState, after: &ClusterState) -> Result<()> 
         let name = &member.name;
         let Some(new) = after.member_named(name).filter(|new| new != old) else { continue };
 
-        let is_counted =
-            before.sync.members.contains(old) || before.primary().is_some_and(|primary| primary.node == *old);
+        // A spare takes the list with it.
+        let is_listed =
+            before.sync.members.contains(old) && (member.kind.gets_vote() || !after.sync.members.is_empty());
+        let is_counted = is_listed || before.primary().is_some_and(|primary| primary.node == *old);
         ensure!(!is_counted, "INV-SELF-REPLACE: {name} was replaced while commits relied on it");
         ensure!(before.joining.is_none_or(|node| node == *old), "INV-SELF-REPLACE: {name} was replaced during a join");
         ensure!(!before.former_members.contains_key(&new), "INV-SELF-REPLACE: {name} has a former id again");

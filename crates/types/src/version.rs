@@ -25,6 +25,8 @@ pub struct ClusterVersion(u32);
 pub enum Feature {
     /// Every change of the cluster state, except those that the rise to [`ClusterVersion::OLDEST`] needs.
     Changes,
+    /// A non-voter of a sole voter is on the sync list.
+    SyncSpare,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -105,6 +107,7 @@ impl Feature {
     pub const fn since(self) -> ClusterVersion {
         match self {
             Self::Changes => ClusterVersion::OLDEST,
+            Self::SyncSpare => ClusterVersion(14),
         }
     }
 }
@@ -127,6 +130,7 @@ impl fmt::Display for Feature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Changes => "a change of the cluster",
+            Self::SyncSpare => "a synchronous spare",
         })
     }
 }

@@ -151,7 +151,8 @@ impl Round<'_> {
             false => (Moment::Never, moment),
         };
         self.leaving = Some(name.to_owned());
-        if self.random.pick(&[true, false]) {
+        // A spare that commits need is not removed while it runs.
+        if self.random.pick(&[true, false]) || self.plan.sync_spare == Some("required") {
             self.kill(name).await?;
         }
         self.ask(Request::Remove, name, removal).await?;

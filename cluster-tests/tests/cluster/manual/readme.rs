@@ -186,8 +186,8 @@ async fn the_examples_for_two_machines_work() -> Result<()> {
     lines += "understudy get greeting\nunderstudy members list\n";
 
     let output = run_lines(&with_free_ports(&lines)?, tempfile::tempdir()?.path(), Vec::new()).await?;
-    let steps = ["delivered step/0", "a is the spare", "delivered step/1", "delivered step/2", "delivered step/3"];
-    check_printed(&output, &[&steps[..], &["hello", "never"]].concat())?;
+    let steps = ["delivered step/0", "a is the spare", "delivered step/2", "delivered step/4", "delivered step/5"];
+    check_printed(&output, &[&steps[..], &["hello", "witness"]].concat())?;
     Ok(())
 }
 

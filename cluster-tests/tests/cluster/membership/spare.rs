@@ -121,6 +121,21 @@ async fn a_running_spare_takes_over_only_from_a_lost_primary_and_stays_a_spare_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_spare_that_has_just_fallen_silent_gets_no_vote() -> Result<()> {
+    let mut cluster = two_machines().await?;
+    at(&cluster, &["config", "set", "primary_timeout=10s"]).await?;
+    cluster.freeze("b")?;
+    let client = cluster.client("a", WAIT_MAX);
+    let (vote, swap) = tokio::join!(client.set_vote("b", true), client.switchover("b"));
+    ensure!(vote.is_err() && swap.is_err(), "{vote:?}, {swap:?}");
+
+    put(&cluster, "a", "alone").await?;
+    cluster.thaw("b")?;
+    assert_eq!(voters(&cluster).await?, ["a"]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stop_says_what_a_connected_spare_lacks_and_waits_for_none_that_is_away() -> Result<()> {
     let mut cluster = two_machines().await?;
     at(&cluster, &["config", "set", "primary_timeout=3s"]).await?;

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use understudy_api::status::{describe, hears_majority, is_healthy, is_heard, present_and_future_voters};
+use understudy_api::status::{
+    describe, hears_majority, is_healthy, is_heard, is_sync_spare, present_and_future_voters,
+};
 use understudy_api::v1::{self, Finding};
 use understudy_rules::health::assess::Handicap;
 use understudy_types::command_for;
@@ -47,25 +49,42 @@ fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
+/// The non-voter that should get the next vote. A synchronous spare comes first, because no other voter is added before it.
+fn next_voter(status: &v1::StatusResponse) -> Option<&str> {
+    let non_voters = status.members.iter().filter(|member| member.non_voter);
+    let best =
+        non_voters.min_by_key(|member| (!is_sync_spare(member), !is_healthy(member), member.apply_delay.is_some()));
+    best.map(|member| member.name.as_str())
+}
+
 pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     let voters = status.members.iter().filter(|member| member.voter).count();
-    match voters {
-        0 => {}
-        1 if status.members.iter().any(|member| member.non_voter) => findings.push(risk(
+    let spare = next_voter(status);
+    let give_vote = |name: &str| command_for(&status.system_id, format!("members set-vote {name} yes"));
+    match (voters, spare) {
+        (1, _) if !status.voters_change.is_empty() => findings.push(risk(
+            Kind::TwoVoters,
+            status.voters_change.clone(),
+            "keep both nodes running, or start the missing one; the change then ends automatically",
+        )),
+        (1, Some(spare)) => findings.push(risk(
             Kind::OneVoter,
             "there is one voter, so there is no automatic failover: a non-voter takes over only by understudy promote --replace",
-            "for an automatic failover, add two voters: understudy server --name NAME --data-dir DIR --join ADDRESS",
+            format!("for an automatic failover, you need three voters, of which one may be a witness; first run: {}", give_vote(spare)),
         )),
-        1 => findings.push(risk(
+        (1, None) => findings.push(risk(
             Kind::OneVoter,
             "there is one voter, so no other node can take over",
             "add two nodes: understudy server --name NAME --data-dir DIR --join ADDRESS",
         )),
-        2 => findings.push(risk(
+        (2, _) => findings.push(risk(
             Kind::TwoVoters,
             "there are two voters, so the loss of either one stops writes",
-            "add a third node, or a witness: understudy server --name NAME --data-dir DIR --join ADDRESS --witness",
+            match spare {
+                Some(spare) => format!("make the non-voter {spare} the third one: {}", give_vote(spare)),
+                None => "add a third node, or a witness: understudy server --name NAME --data-dir DIR --join ADDRESS --witness".to_owned(),
+            },
         )),
         _ => {}
     }
@@ -88,7 +107,9 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
         if let Some(first) = of_health.first_mut() {
             if *name == status.primary && is_stopped_by_primary(status) {
                 first.problem = format!("the cluster accepts no writes because of primary {}", first.problem);
-            } else if let Some(margin) = margin.take_if(|_| !is_healthy(member) && !member.non_voter) {
+            } else if let Some(margin) =
+                margin.take_if(|_| !is_healthy(member) && (!member.non_voter || is_sync_spare(member)))
+            {
                 first.problem += &format!("; {}", margin.problem);
             }
         }
@@ -152,7 +173,8 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
 /// What the next failure would cost.
 fn of_margin(status: &v1::StatusResponse, voters: usize) -> Option<Finding> {
     let is_alone = status.sync.as_ref().is_some_and(|sync| sync.acks == 0 && sync.mode() != v1::SyncMode::Async);
-    if status.writable && present_and_future_voters(status).count() > 1 && is_alone {
+    let wants_standby = present_and_future_voters(status).count() > 1 || status.members.iter().any(is_sync_spare);
+    if status.writable && wants_standby && is_alone {
         return Some(risk(
             Kind::NoSyncStandby,
             "commits wait for no standby, so if the primary fails, no other node can take over without a loss",
@@ -215,11 +237,12 @@ fn of_health(status: &v1::StatusResponse, member: &v1::MemberStatus) -> Vec<Find
 fn of_only_non_voters(status: &v1::StatusResponse) -> Option<Finding> {
     let voters_with_data =
         present_and_future_voters(status).filter(|member| member.role() != v1::MemberRole::Witness).count();
-    if voters_with_data > 1 || !status.members.iter().any(|member| member.non_voter) {
+    if voters_with_data > 1 || status.members.iter().any(is_sync_spare) {
         return None;
     }
+    let spare = next_voter(status)?;
 
-    let is_required = status.sync.as_ref().is_some_and(|sync| sync.mode() == v1::SyncMode::Required);
+    let is_required = status.sync.as_ref().is_some_and(|sync| sync.mode() == v1::SyncMode::Required && sync.acks > 0);
     let (effect, change) = if is_required {
         ("with sync_mode = required, no commit is acknowledged", "sync_mode=preferred")
     } else if status.async_lag.is_some() {
@@ -229,19 +252,27 @@ fn of_only_non_voters(status: &v1::StatusResponse) -> Option<Finding> {
     };
     Some(risk(
         Kind::OnlyNonVoters,
-        format!("all standbys are non-voters, for which no commit waits, so {effect}"),
-        format!("add a standby that votes, or run: {}", command_for(&status.system_id, format!("config set {change}"))),
+        format!("all standbys are non-voters, and none is a synchronous spare, so {effect}"),
+        format!(
+            "make {spare} synchronous as in docs/operate/two-machines.md, give it a vote with members set-vote, or run: {}",
+            command_for(&status.system_id, format!("config set {change}"))
+        ),
     ))
 }
 
 pub(super) fn of_settings(status: &v1::StatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     if !status.sync_problem.is_empty() {
-        findings.push(failure(
-            Kind::StandbyNamesUnmet,
-            status.sync_problem.clone(),
-            "change synchronous_standby_names, or add nodes; @other_site needs the setting site on every server",
-        ));
+        let problem = status.sync_problem.clone();
+        let advice =
+            "change synchronous_standby_names, or add nodes; @other_site needs the setting site on every server";
+        let mode = status.sync.as_ref().map(v1::SyncStatus::mode);
+        let is_alone = mode == Some(v1::SyncMode::Preferred) && present_and_future_voters(status).count() == 1;
+        findings.push(if is_alone || mode == Some(v1::SyncMode::Async) {
+            risk(Kind::StandbyNamesUnused, problem, advice)
+        } else {
+            failure(Kind::StandbyNamesUnmet, problem, advice)
+        });
     }
     if status.async_lag.is_none() && status.sync.as_ref().is_some_and(|sync| sync.mode() == v1::SyncMode::Async) {
         findings.push(risk(

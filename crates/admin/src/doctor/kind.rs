@@ -57,6 +57,7 @@ kinds! {
     NoSyncStandby: "no_sync_standby",
     OnlyNonVoters: "only_non_voters",
     StandbyNamesUnmet: "standby_names_unmet",
+    StandbyNamesUnused: "standby_names_unused",
     AsyncMode: "async_mode",
     AsyncLagBlocksFailover: "async_lag_blocks_failover",
     AsyncLagHoldsCommits: "async_lag_holds_commits",

@@ -10,7 +10,7 @@ use understudy_rules::state::command::Command;
 use understudy_types::WatchExt;
 use understudy_types::text::shown;
 
-use super::{RETRY_TIMEOUT, check_majority_without, propose, wait_for_other_removal, wait_for_voters};
+use super::{RETRY_TIMEOUT, check_answers, check_majority_without, propose, wait_for_other_removal, wait_for_voters};
 use crate::permit::Permit;
 use crate::{Admin, parse_name};
 
@@ -37,6 +37,9 @@ async fn set_vote(
     let votes = request.votes;
     let member = node.view.get().member_named(&name)?;
     wait_for_other_removal(node, Some(member)).await;
+    if votes && node.view.with(|view| view.cluster.is_non_voter(member) && view.health.runs(member)) {
+        check_answers(node, member, ASKED).await?;
+    }
 
     let until = Instant::now() + RETRY_TIMEOUT;
     let begun = loop {

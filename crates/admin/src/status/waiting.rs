@@ -71,10 +71,11 @@ pub(super) fn too_few_connected(primary: &Primary) -> Option<String> {
     Some(with_way_out(why(primary, WaitStage::Visible, &waits), &primary.view.cluster))
 }
 
-/// Adds what an operator can do to `why`, if commits wait although nobody has asked for that with `sync_mode`.
+/// Adds what an operator can do to `why`, if commits wait although nobody has asked for that with `sync_mode`, or if a sole voter
+/// has nobody to give way to.
 pub(super) fn with_way_out(why: String, cluster: &ClusterState) -> String {
     let is_needed = cluster.primary().is_some_and(|primary| StandbysNeeded::of(cluster, primary.node).acks > 0);
-    if cluster.settings.sync_mode != SyncMode::Preferred || !is_needed {
+    if !is_needed || (cluster.settings.sync_mode != SyncMode::Preferred && !cluster.has_sole_voter()) {
         return why;
     }
 

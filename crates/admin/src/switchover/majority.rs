@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use understudy_api::error::RpcError;
 use understudy_member::view::NodeView;
-use understudy_types::WatchExt;
+use understudy_types::{NodeId, WatchExt};
 
 /// A node that has just started hears the others within this time, or within one exchange if that is longer.
 const MAJORITY_WAIT: Duration = Duration::from_secs(2);
@@ -19,7 +19,14 @@ pub const LOST_FOR_GOOD: &str =
 /// Which voters are missing if too few are left for a majority. `None` on a node that does not take part, because it may know
 /// only the members of the past.
 pub fn missing_majority(view: &NodeView) -> Option<String> {
-    let running = view.cluster.count_voters(|voter| view.health.runs(voter));
+    let mut running = view.cluster.count_voters(|voter| view.health.runs(voter));
+    if let Some(node) = voter_of_raft_only(view).filter(|_| running.is_majority()) {
+        if view.health.runs(node) {
+            running.found += 1;
+        } else {
+            running.missing.push(node);
+        }
+    }
     if running.is_majority() || running.all() == 0 || view.waiting_for.is_some() {
         return None;
     }
@@ -27,6 +34,10 @@ pub fn missing_majority(view: &NodeView) -> Option<String> {
     let name =
         |id: &_| view.cluster.name_of(*id) + if view.waiting.contains_key(id) { " (runs, but waits)" } else { "" };
     let missing = Vec::from_iter(running.missing.iter().map(name)).join(", ");
+    if running.all() == 1 {
+        return Some(format!("the only voter cannot be reached: bring back {missing}"));
+    }
+
     let left = running.found;
     let needed = running.needed();
     Some(format!(
@@ -34,6 +45,12 @@ pub fn missing_majority(view: &NodeView) -> Option<String> {
         running.all(),
         needed - left
     ))
+}
+
+/// The joining or leaving member, while Raft counts its vote and the cluster state does not. Raft's majority may be the larger one.
+pub fn voter_of_raft_only(view: &NodeView) -> Option<NodeId> {
+    let moving = view.cluster.joining.or(view.cluster.leaving)?;
+    (view.leadership.voters.contains(&moving) && !view.cluster.present_voters().contains(&moving)).then_some(moving)
 }
 
 /// Fails if this node is cut off from the majority. A change that it began could then take effect at any later time.
@@ -49,7 +66,6 @@ mod tests {
     use understudy_rules::health::assess::assess;
     use understudy_rules::health::observation::{NodeObservation, Observations};
     use understudy_rules::state::{ClusterState, Member, MemberKind, Tags};
-    use understudy_types::NodeId;
 
     use super::*;
 
@@ -76,5 +92,19 @@ mod tests {
         assert_eq!(missing, "1 of 3 voters can be reached, and 2 are needed: bring back 1 of b, c");
         view.health = running(&view, 2);
         assert_eq!(missing_majority(&view), None);
+
+        // b is getting its vote.
+        let b = NodeId::new(2);
+        let members = [(NodeId::new(1), member("a")), (b, Member { voter: false, ..member("b") })];
+        view.cluster = Arc::new(ClusterState { members: members.into(), joining: Some(b), ..ClusterState::default() });
+        view.health = running(&view, 0);
+        assert_eq!(missing_majority(&view).unwrap(), "the only voter cannot be reached: bring back a");
+        view.health = running(&view, 1);
+        assert_eq!(missing_majority(&view), None);
+        view.leadership.voters = [view.me, b].into();
+        assert_eq!(
+            missing_majority(&view).unwrap(),
+            "1 of 2 voters can be reached, and 2 are needed: bring back 1 of b"
+        );
     }
 }

@@ -22,7 +22,7 @@ use understudy_rules::state::command::Command;
 use understudy_types::{Generation, NodeId, TimelineId, WatchExt};
 
 use super::{ASKED, CATCH_UP_MAX, SwitchoverResult, check_timeline, exchange_max};
-use crate::members::{RETRY_TIMEOUT, propose, wait_for_voters};
+use crate::members::{RETRY_TIMEOUT, check_answers, propose, wait_for_voters};
 use crate::permit::Permit;
 
 /// The spare with which a switchover to `requested` swaps roles; `None` for a switchover among voters.
@@ -83,6 +83,7 @@ async fn begin(node: &NodeHandles, permit: &Permit, from: TimelineId, spare: Nod
         let why = if view.health.runs(spare) { "does not stream".to_owned() } else { view.absence_of(spare) };
         return Err(RpcError::refused(ASKED, &format!("{} {why}; see understudy status", view.cluster.name_of(spare))));
     }
+    check_answers(node, spare, ASKED).await?;
 
     let until = Instant::now() + RETRY_TIMEOUT;
     loop {

@@ -57,30 +57,46 @@ pub async fn run(client: &Client, printer: Printer, timeout: Duration, args: Pro
     };
     printer.print(Report::empty().text(text).json_notes(warning_lines.lines()))?;
 
-    let rest = new_cluster_report(client, &promoted, timeout);
+    let was_member = before.recovery.is_none();
+    let rest = new_cluster_report(client, &promoted, was_member, timeout);
     // The text of a repeated promotion ends here, but scripts get the same fields as the first time.
     Ok(if exists_already { printer.for_json(rest).await.unwrap_or_else(Report::empty) } else { rest.await })
 }
 
-/// Waits at most `timeout` until the new cluster accepts writes.
-async fn new_cluster_report(client: &Client, promoted: &v1::PromoteResponse, timeout: Duration) -> Report {
+/// Whether the new cluster runs, and its commits wait for a standby in mode `required`.
+fn lacks_only_standbys(status: &v1::StatusResponse) -> bool {
+    let is_open = status.members.iter().any(|member| member.role() == v1::MemberRole::Primary);
+    let waits =
+        |sync: &v1::SyncStatus| sync.mode() == v1::SyncMode::Required && sync.acks > 0 && sync.members.is_empty();
+    is_open && status.fenced.is_empty() && status.sync.as_ref().is_some_and(waits)
+}
+
+/// Waits at most `timeout` until the new cluster accepts writes. The takeover of a spare, which `was_member` of the old cluster,
+/// does not wait for a standby, because the other machine is lost. Its warnings say how to release the commits.
+async fn new_cluster_report(
+    client: &Client,
+    promoted: &v1::PromoteResponse,
+    was_member: bool,
+    timeout: Duration,
+) -> Report {
     let system_id = &promoted.system_id;
+    let is_done = |status: &v1::StatusResponse| status.writable || (was_member && lacks_only_standbys(status));
     let until = Instant::now() + timeout;
     let status = loop {
         let mut answers = client.status().await.into_iter().filter_map(|node| node.answer.ok());
         let status = answers.find(|status| status.system_id == *system_id);
-        if status.as_ref().is_some_and(|status| status.writable) || Instant::now() >= until {
+        if status.as_ref().is_some_and(is_done) || Instant::now() >= until {
             break status;
         }
         sleep(PAUSE).await;
     };
 
-    let is_writable = status.as_ref().is_some_and(|status| status.writable);
+    let has_ended = status.as_ref().is_some_and(is_done);
     let carried =
-        if is_writable { CarriedOver::ask(client).await } else { CarriedOver::unreadable("no writes are accepted") };
+        if has_ended { CarriedOver::ask(client).await } else { CarriedOver::unreadable("no writes are accepted") };
     let text = status.as_ref().map(|status| new_cluster_text(promoted, status, &carried));
     let report = Report::new(text.unwrap_or_default(), carried.json(promoted));
-    if is_writable {
+    if has_ended {
         return report;
     }
 

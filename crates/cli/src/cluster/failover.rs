@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use understudy_api::status::present_and_future_voters;
 use understudy_api::v1;
 use understudy_client::{Client, FailoverAttempt};
 use understudy_types::command_for;
@@ -55,6 +56,9 @@ pub async fn set_automatic(client: &Client, is_on: bool) -> anyhow::Result<Repor
     let settings = HashMap::from([("automatic_failover".to_owned(), value.to_owned())]);
     let done = client.set_settings(v1::SetSettingsRequest { settings, ..Default::default() }).await?;
     let text = match is_on {
+        true if client.preferred_status().await.is_ok_and(|it| present_and_future_voters(&it).count() < 3) => {
+            "automatic failover is on, but it needs three voters to replace a failed primary\n".to_owned()
+        }
         true => "a failed primary is replaced automatically again\n".to_owned(),
         false => {
             let cluster = client.system_id().await.unwrap_or_default();

@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
+use understudy_api::status::is_sync_spare;
 use understudy_api::v1;
 use understudy_client::{Client, ClientError, preferred_status};
 use understudy_types::address;
@@ -127,8 +128,18 @@ async fn admit(client: &Client, names: &[String]) -> anyhow::Result<Report> {
 async fn set_vote(client: &Client, name: &str, votes: bool) -> anyhow::Result<Report> {
     let voters = client.set_vote(name, votes).await?;
     let kind = if votes { "a voter" } else { "a non-voter" };
-    let needs_both = if voters == 2 { ", and writes need both" } else { "" };
-    let text = format!("{name} is {kind}; the cluster has {}{needs_both}\n", counted(voters.into(), "voter"));
+    // The vote has changed, whether a status arrives or not.
+    let status = client.preferred_status().await.unwrap_or_default();
+    let effect = if !status.sync_problem.is_empty() {
+        format!(", but {}", status.sync_problem)
+    } else if status.members.iter().any(|member| member.name.eq_ignore_ascii_case(name) && is_sync_spare(member)) {
+        format!(", and commits still wait for {name}")
+    } else if voters == 2 {
+        ", and writes need both".to_owned()
+    } else {
+        String::new()
+    };
+    let text = format!("{name} is {kind}; the cluster has {}{effect}\n", counted(voters.into(), "voter"));
     Ok(Report::new(text, json!({ "name": name, "votes": votes, "voters": voters })))
 }
 

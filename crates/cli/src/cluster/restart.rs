@@ -109,6 +109,10 @@ pub async fn restart(
     }
 
     let mut rolling = client.rolling_restart(timeout).await?;
+    if let Some(interruption) = rolling.interruption() {
+        print_note(format!("warning: {interruption}"));
+    }
+
     let count = rolling.remaining();
     while let Some(restarted) = rolling.next().await? {
         printer.print(restarted_report(&restarted, count - rolling.remaining(), count))?;

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior};
-use understudy_api::status::{describe, is_healthy, is_heard, not_working, own_wait};
+use understudy_api::status::{describe, is_healthy, is_heard, is_needed_spare, is_sync_spare, not_working, own_wait};
 use understudy_api::{convert, v1};
 use understudy_client::{Client, NodeAnswer, preferred_status};
 use understudy_types::{Position, command_for};
@@ -282,7 +282,7 @@ fn header(status: &v1::StatusResponse) -> String {
         }
     }
     if let Some(sync) = &status.sync {
-        lines.push(("sync", sync_line(sync)));
+        lines.push(("sync", sync_line(sync, &status.members)));
     }
     if status.waiting_commits > 0 {
         let count = status.waiting_commits;
@@ -330,7 +330,17 @@ fn tolerance_line(status: &v1::StatusResponse) -> String {
         1 => "any 1 node".to_owned(),
         count => format!("any {count} nodes"),
     };
+
+    let may_fail =
+        |member: &&v1::MemberStatus| member.non_voter && is_heard(member) && !is_needed_spare(status, member);
+    let spares = Vec::from_iter(status.members.iter().filter(may_fail).map(|member| member.name.as_str())).join(" or ");
     match writes == data {
+        true if writes == 0 && !spares.is_empty() => {
+            format!("only {spares} without interrupting writes or losing data")
+        }
+        false if writes == 0 && !spares.is_empty() => {
+            format!("only {spares} without interrupting writes, {} without losing data", nodes(data))
+        }
         true => format!("{} without interrupting writes or losing data", nodes(writes)),
         false => format!("{} without interrupting writes, {} without losing data", nodes(writes), nodes(data)),
     }
@@ -342,10 +352,13 @@ fn timeout_line(timeout: &v1::AdaptiveTimeoutStatus) -> String {
     format!("the primary may be silent for {current}; this adapts between {shortest} and {longest}")
 }
 
-fn sync_line(sync: &v1::SyncStatus) -> String {
+fn sync_line(sync: &v1::SyncStatus, members: &[v1::MemberStatus]) -> String {
     let rule = if sync.synchronous_standby_names.is_empty() { "none" } else { &sync.synchronous_standby_names };
     let list = match (sync.acks, sync.members.as_slice()) {
-        (0, _) => "commits need no standby".to_owned(),
+        (0, _) => match members.iter().find(|member| is_sync_spare(member)) {
+            Some(spare) => format!("commits go on without the spare {}, so a takeover may lose them", spare.name),
+            None => "commits need no standby".to_owned(),
+        },
         (_, []) => "commits wait, because no standby is on the list".to_owned(),
         (acks, members) => format!("commits need {acks} of {{{}}}", members.join(", ")),
     };

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use understudy_api::status::{describe, is_healthy, not_working, present_and_future_voters};
+use understudy_api::status::{describe, is_healthy, is_needed_spare, not_working, present_and_future_voters};
 use understudy_api::v1;
 use understudy_types::ClusterVersion;
 
@@ -75,12 +75,18 @@ pub struct RollingRestart {
     client: Client,
     names: VecDeque<String>,
     timeout: Option<Duration>,
+    interruption: Option<String>,
 }
 
 impl RollingRestart {
     /// The number of servers that have not been restarted yet.
     pub fn remaining(&self) -> usize {
         self.names.len()
+    }
+
+    /// For people: during which restarts writes stop, because the cluster is too small. `None` if they go on.
+    pub fn interruption(&self) -> Option<&str> {
+        self.interruption.as_deref()
     }
 
     /// Waits until all voters are healthy, restarts the next one, and waits until it works again. Returns `None` after the last.
@@ -189,7 +195,12 @@ impl Client {
     pub async fn rolling_restart(&self, timeout: Option<Duration>) -> Result<RollingRestart, RestartError> {
         let status = self.preferred_status().await?;
         status.members.iter().try_for_each(check_release)?;
-        Ok(RollingRestart { client: self.clone(), names: in_order(&status), timeout })
+        Ok(RollingRestart {
+            client: self.clone(),
+            names: in_order(&status),
+            timeout,
+            interruption: interruption(&status),
+        })
     }
 
     /// The status as the node that knows most reports it; see [`preferred_status`].
@@ -289,6 +300,23 @@ fn check_healthy(status: &v1::StatusResponse) -> Result<(), RestartError> {
     outage(status).or_else(of_member).map_or(Ok(()), |why| Err(RestartError::Unhealthy { why }))
 }
 
+fn interruption(status: &v1::StatusResponse) -> Option<String> {
+    if status.recovery.is_some() {
+        return None;
+    }
+
+    let voters = Vec::from_iter(present_and_future_voters(status));
+    let mut text = match voters[..] {
+        [only] => format!("writes stop while {} restarts, because it is the only voter", only.name),
+        [_, _] => "writes stop while each of the two voters restarts, because they need both".to_owned(),
+        _ => return None,
+    };
+    if let Some(spare) = status.members.iter().find(|member| is_needed_spare(status, member)) {
+        text += &format!(", and commits wait while its spare {} restarts", spare.name);
+    }
+    Some(text)
+}
+
 /// All members in the order of a rolling restart. A non-voter that is down goes last, so that it holds up no other member.
 fn in_order(status: &v1::StatusResponse) -> VecDeque<String> {
     let leader = status.raft.as_ref().map(|raft| raft.leader.as_str()).unwrap_or_default();
@@ -325,6 +353,23 @@ mod tests {
             check_healthy(&status).expect_err("refused").to_string(),
             "the cluster accepts no writes: an election"
         );
+    }
+
+    #[test]
+    fn a_small_cluster_is_told_when_its_writes_stop() {
+        let standby = |name| member(name, v1::MemberState::Streaming);
+        let mut status = v1::StatusResponse { members: ["a", "b", "c"].map(standby).into(), ..Default::default() };
+        assert_eq!(interruption(&status), None);
+
+        status.members[2].non_voter = true;
+        assert!(interruption(&status).unwrap().contains("each of the two voters"));
+
+        status.members[1].non_voter = true;
+        assert_eq!(interruption(&status).unwrap(), "writes stop while a restarts, because it is the only voter");
+
+        status.members[1].set_sync_state(v1::SyncState::Sync);
+        status.sync = Some(v1::SyncStatus { mode: v1::SyncMode::Required.into(), acks: 1, ..Default::default() });
+        assert!(interruption(&status).unwrap().ends_with("commits wait while its spare b restarts"));
     }
 
     #[test]

@@ -81,7 +81,7 @@ pub struct Promotion {
     pub ranking: Ranking,
 }
 
-/// The sync list of the new timeline: the other eligible counted nodes that have everything up to F. This list is
+/// The sync list of the new timeline: the other eligible counted nodes and synchronous spares that have everything up to F. This list is
 /// correct from the first moment (INV-DURABLE). The new primary changes it later if the settings require another one.
 ///
 /// The mode is taken from the settings, even if the old list had another one. A list whose members all have everything
@@ -92,12 +92,9 @@ pub fn new_sync_list(state: &ClusterState, qualified: &QualifiedReports, winner:
 
     let has_safe_wal =
         |node: &NodeId| qualified.positions.get(node).is_some_and(|position| *position >= qualified.safe_lsn);
-    let members = state
-        .members
-        .iter()
-        .filter(|(node, member)| **node != winner && member.is_eligible() && !member.tags.no_sync && has_safe_wal(node))
-        .map(|(node, _)| *node)
-        .collect();
+    let eligible = state.members.iter().filter(|(_, member)| member.is_eligible() && !member.tags.no_sync);
+    let standbys = eligible.map(|(node, _)| *node).chain(state.sync_spares());
+    let members = standbys.filter(|node| *node != winner && has_safe_wal(node)).collect();
     list_of(state.settings.sync_mode, wanted, StandbysNeeded::of(state, winner).acks, members)
 }
 

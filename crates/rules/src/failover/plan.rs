@@ -163,7 +163,7 @@ fn seal_grace_ms(state: &ClusterState, nodes: &Assessment, node: NodeId) -> u64 
     let preferred = state.election.as_ref().and_then(|election| election.preferred);
     match nodes.of(node) {
         Some(health) if is_sealed(state, &health.report) => 0,
-        _ if state.is_non_voter(node) && !has_unique_wal(state, nodes, node) => 0,
+        _ if state.is_non_voter(node) && !state.is_sync_spare(node) && !has_unique_wal(state, nodes, node) => 0,
         _ if state.primary().is_none() => FIRST_GRACE_MS.max(exchange_ms_max(timeout_ms)),
         Some(health) if health.is_responsive && preferred == Some(node) => GRACE_MS.max(timeout_ms),
         Some(health) if health.is_responsive => GRACE_MS,

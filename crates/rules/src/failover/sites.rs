@@ -153,7 +153,7 @@ fn with_settings(state: &ClusterState, nodes: &Assessment, primary: NodeId, sett
 
     let standbys = nodes.all_running().filter(|(node, health)| *node != primary && health.takes_wal());
     let nominees = standbys.filter_map(|(node, _)| {
-        let named = names.priority_of(state.members.get(&node)?, state.site_of(primary));
+        let named = names.priority(node, state.site_of(primary), &state);
         let priority = named.or(needed.among.contains(&node).then_some(SyncCandidate::STAND_IN))?;
         Some(SyncCandidate { node, priority, listed: state.sync.members.contains(&node), present: true })
     });

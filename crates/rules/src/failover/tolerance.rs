@@ -33,7 +33,8 @@ pub fn tolerance(state: &ClusterState, nodes: &Assessment) -> Tolerance {
     let sound = || others().filter(|(node, member)| member.is_eligible() && is(**node, Health::is_sound));
     let has_successor = after_failure(state, nodes).is_ok_and(|next| is(next.winner, Health::is_sound));
     let candidates = if has_successor { sound().count() } else { 0 };
-    let standbys = others().filter(|(node, member)| member.may_be_sync_standby() && is(**node, Health::takes_wal));
+    let standbys = others().filter(|(node, member)| member.may_be_sync_standby() || state.is_sync_spare(**node));
+    let standbys = standbys.filter(|(node, _)| is(**node, Health::takes_wal));
     let primaries = || sound().map(|(node, _)| *node).chain(primary);
     let works = |node: &NodeId| nodes.receives_wal(*node);
     let needs = |next| [StandbysNeeded::of(state, next).count(works), standbys_for_lag(state, next, works)];

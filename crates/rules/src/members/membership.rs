@@ -44,9 +44,12 @@
 //! | a b | a b | FinishRemoval c, after the primary uses voters a b |
 //!
 //! **A larger majority** makes the cluster depend on one more node. A cluster of one node that grows to two accepts no
-//! writes without the second. So a new voter that makes the majority larger must have caught up first. One that
-//! does not, like the third voter or the replacement of one of three, becomes a voter before it has its data, because
-//! from then on the cluster tolerates the loss of one more node.
+//! writes without the second. So a new voter that makes the majority larger must have caught up first, and must have answered
+//! since its join began. One that does not, like the third voter or the replacement of one of three, becomes a voter before it has
+//! its data, because from then on the cluster tolerates the loss of one more node.
+//!
+//! **A second standby** makes commits wait for one of the two ([`crate::sync::StandbysNeeded`]). That begins with FinishJoin, which
+//! therefore waits until this member has caught up.
 //!
 //! A **non-voter** only becomes a learner of Raft, and is forgotten after its removal. It gets a vote by the steps of a join. A
 //! voter loses its vote by the steps of a removal, except that DropMember leaves it as a non-voter.
@@ -59,7 +62,7 @@ use understudy_types::{NodeId, TimelineId};
 
 use crate::health::assess::Assessment;
 use crate::health::observation::{NodeRole, StreamState};
-use crate::state::command::{Command, still_counted};
+use crate::state::command::{Command, still_needed};
 use crate::state::{ClusterState, majority};
 
 /// The membership of Raft itself, as its leader sees it.
@@ -112,8 +115,10 @@ pub fn next_step(state: &ClusterState, raft: &RaftMembers, nodes: &Assessment) -
         return may_drop(node, state, nodes).then_some(MembershipStep::Propose(Box::new(command)));
     }
     let voters = state.present_voters();
-    let may_join =
-        |node: NodeId, from: usize| majority(voters.len() + 1) <= majority(from) || is_up_to_date(node, state, nodes);
+    let may_join = |node: NodeId, from: usize| {
+        majority(voters.len() + 1) <= majority(from)
+            || (is_up_to_date(node, state, nodes) && has_answered(node, state, nodes))
+    };
     let joins = state.joining.filter(|node| {
         let is_ready = raft.caught_up.contains(node) && may_join(*node, raft.voters.len());
         raft.voters.contains(node) || is_ready
@@ -132,7 +137,8 @@ pub fn next_step(state: &ClusterState, raft: &RaftMembers, nodes: &Assessment) -
     }
     let (node, generation) = (joins.filter(|_| is_settled)?, state.generation);
     if voters.contains(&node) {
-        return Some(MembershipStep::Propose(Box::new(Command::FinishJoin { generation, node })));
+        let is_ready = !state.is_second_standby(node) || is_up_to_date(node, state, nodes);
+        return is_ready.then_some(MembershipStep::Propose(Box::new(Command::FinishJoin { generation, node })));
     }
     let is_ready = has_sealed_current_timeline(node, state, nodes) && may_join(node, voters.len());
     is_ready.then_some(MembershipStep::Propose(Box::new(Command::AddVoter { generation, node })))
@@ -143,9 +149,13 @@ fn may_drop(node: NodeId, state: &ClusterState, nodes: &Assessment) -> bool {
     let voters = state.present_voters();
     let others = || voters.iter().filter(|voter| **voter != node);
     let can_vote = |voter: &&NodeId| nodes.runs(**voter) && has_sealed_current_timeline(**voter, state, nodes);
+    // A spare that stays on the sync list can no longer be promoted, so the primary must not have failed meanwhile.
+    let primary = state.primary().and_then(|primary| nodes.running(primary.node));
+    let primary_works = primary.is_some_and(|health| health.report.has_opened(state.timeline()));
     node != nodes.me
         && state.election.is_none()
-        && still_counted(state, node).is_none()
+        && still_needed(state, node).is_none()
+        && (primary_works || !state.sync.members.contains(&node))
         && others().filter(can_vote).count() >= majority(others().count())
 }
 
@@ -165,6 +175,12 @@ fn is_up_to_date(node: NodeId, state: &ClusterState, nodes: &Assessment) -> bool
         let has_data = report.role == NodeRole::Primary || report.stream_state == StreamState::Streaming;
         report.role == NodeRole::Witness || (has_data && report.timeline == state.timeline())
     })
+}
+
+/// Whether `node` has reported `state`, and so has run since the command that began its join. Its last heartbeat alone may be as old
+/// as `primary_timeout`.
+fn has_answered(node: NodeId, state: &ClusterState, nodes: &Assessment) -> bool {
+    nodes.running(node).is_some_and(|health| health.report.generation >= state.generation)
 }
 
 /// Whether the primary of the current timeline has reported that it has applied the last change of the voters.

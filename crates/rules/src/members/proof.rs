@@ -33,8 +33,10 @@ pub fn have_all_commits(state: &ClusterState, nodes: &BTreeSet<NodeId>) -> bool 
     if state.primary().is_some_and(|primary| nodes.contains(&primary.node)) {
         return true;
     }
-    if state.primary().is_none() || state.sync.mode == SyncMode::Async {
-        return nodes.iter().any(|node| state.members.get(node).is_some_and(|member| member.kind.is_relied_on()));
+    // The commits of a synchronous spare are of no use without a node that can be promoted.
+    let has_voter = nodes.iter().any(|node| state.members.get(node).is_some_and(|member| member.kind.is_relied_on()));
+    if !has_voter || state.primary().is_none() || state.sync.mode == SyncMode::Async {
+        return has_voter;
     }
     members_needed(&state.sync).is_some_and(|needed| state.sync.members.intersection(nodes).count() >= needed)
 }

@@ -18,10 +18,10 @@
 //! | SetSync | for the primary of the current timeline, while no election is in progress (INV-DURABLE) |
 //! | Configure | if every change is valid and the resulting settings fit together |
 //! | ClearDamage | for a node that is neither on the sync list nor the primary, while no election is in progress |
-//! | ReplaceMember | as ClearDamage, while no other node is joining, by a node that never was a member |
-//! | AddMember | while no other membership change or election is in progress, with a new id, name and address |
+//! | ReplaceMember | as ClearDamage or for a non-voter, while no other node is joining, by a node that never was a member |
+//! | AddMember | while no other membership change or election is in progress, with a new id, name and address; no voter beside a synchronous spare |
 //! | RemoveMember | while no other node is joining and no election is in progress, if the others can go on without the node |
-//! | DropMember | for the leaving node, as ClearDamage |
+//! | DropMember | for the leaving node, as ClearDamage, or if it stays as a synchronous spare |
 //! | FinishRemoval | after DropMember |
 //! | SetVote | giving a vote as AddMember, taking it as RemoveMember; not for a witness |
 //! | BeginSwap | with a sole voter, for a non-voter that can be promoted |
@@ -61,7 +61,7 @@ use understudy_types::{
 };
 
 pub use self::apply::apply;
-pub(crate) use self::apply::still_counted;
+pub(crate) use self::apply::{still_counted, still_needed};
 pub use self::rejection::{Rejection, StillCounted};
 use crate::access::{Access, Change, Secret};
 use crate::lifecycle::{Demotion, Predecessor};

@@ -13,7 +13,8 @@ pub enum MemberKind {
     Regular,
     /// Votes, and holds no data.
     Witness,
-    /// Holds data, and has no vote. Nothing waits for it, but its WAL, its seal and its marks count (INV-NON-VOTER).
+    /// Holds data, and has no vote. Its WAL, its seal and its marks count (INV-NON-VOTER). Commits wait for it only as a
+    /// [synchronous spare](crate::sync::spare).
     NonVoter,
 }
 
@@ -42,7 +43,7 @@ impl MemberKind {
         }
     }
 
-    /// Whether commits and elections may rely on the data of such a member, as a sync standby or as the next primary.
+    /// Whether the cluster can go on with the data of such a member, as the next primary.
     pub const fn is_relied_on(self) -> bool {
         self.has_data() && self.gets_vote()
     }

@@ -26,6 +26,8 @@ pub(crate) enum Since {
     Swaps,
     /// A cluster that replaces another one leaves out the numbers of that one's next timelines.
     TimelineGap,
+    /// The named spare of a sole voter is a sync standby; see [`crate::sync::spare`].
+    SyncSpares,
 }
 
 impl Since {
@@ -38,6 +40,7 @@ impl Since {
             Self::SkippedTimelines | Self::BackupChecks => 10,
             Self::Rewinds => 11,
             Self::Swaps | Self::TimelineGap => 13,
+            Self::SyncSpares => 14,
         };
         version.get() >= first
     }

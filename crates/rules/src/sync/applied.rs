@@ -8,7 +8,7 @@ use super::names::{StandbyNames, StandbyNamesError, SyncMethod};
 use super::need::StandbysNeeded;
 use super::rule::SyncRule;
 use super::status::SyncState;
-use crate::state::{ClusterState, Member, SyncList};
+use crate::state::{ClusterState, SyncList};
 use crate::sync::async_lag::{LagLimit, surviving_rule};
 
 #[derive(Debug, Clone)]
@@ -22,7 +22,7 @@ pub(super) struct AppliedSyncState {
     pub list: SyncList,
     pub mode: SyncMode,
     pub names: Result<StandbyNames, StandbyNamesError>,
-    /// The priority of every member with data except the primary. Zero: not named in the setting, `no_sync`, or a non-voter.
+    /// The priority of every member with data except the primary. Zero: it is not named, or cannot be a sync standby.
     pub candidates: BTreeMap<NodeId, u32>,
     /// What commits wait for even if no standby is connected. It lacks a member that is to be seeded again.
     pub needed: StandbysNeeded,
@@ -45,11 +45,13 @@ pub(super) enum PrimaryState {
 impl AppliedSyncState {
     pub fn read(me: NodeId, timeline: TimelineId, state: &ClusterState) -> Self {
         let names = StandbyNames::parse(&state.settings.synchronous_standby_names);
-        let priority = |member: &Member| names.as_ref().ok()?.priority_of(member, state.site_of(me));
+        let priority = |node: NodeId| names.as_ref().ok()?.priority(node, state.site_of(me), state);
+        let is_removed = |node: NodeId| state.leaving == Some(node) && !state.leaving_stays;
+        let is_excluded = |node: NodeId| is_removed(node) || state.reseed_of(node).is_some();
         let data_members = state.members.iter().filter(|(node, member)| **node != me && member.kind.has_data());
         let is_primary = state.primary().is_some_and(|entry| entry.node == me && entry.switch.timeline == timeline);
         let mut needed = StandbysNeeded::of(state, me);
-        needed.among.retain(|node| state.leaving != Some(*node) && state.reseed_of(*node).is_none());
+        needed.among.retain(|node| !is_excluded(*node));
         Self {
             me,
             needed,
@@ -63,10 +65,7 @@ impl AppliedSyncState {
             list: state.sync.clone(),
             mode: state.settings.sync_mode,
             candidates: data_members
-                .map(|(node, member)| {
-                    let is_excluded = state.leaving == Some(*node) || state.reseed_of(*node).is_some();
-                    (*node, if is_excluded { 0 } else { priority(member).unwrap_or(0) })
-                })
+                .map(|(node, _)| (*node, if is_excluded(*node) { 0 } else { priority(*node).unwrap_or(0) }))
                 .collect(),
             names,
             damage_epochs: state.damage_epochs.clone(),

@@ -3,11 +3,11 @@
 
 use std::fmt;
 
-use understudy_types::SyncMode;
+use understudy_types::{ClusterVersion, Feature, NotAllowedYet, SyncMode};
 
 use super::names::StandbyNames;
 use super::need::StandbysNeeded;
-use crate::state::ClusterState;
+use crate::state::{ClusterState, Settings};
 
 /// The members cannot satisfy the setting, even if all of them are connected.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub struct UnsatisfiedNames {
     pub able: u32,
     /// No member matches, and commits wait for another one.
     pub has_stand_in: bool,
+    /// The setting names a spare, which does not count in this cluster version.
+    pub too_early: Option<NotAllowedYet>,
 }
 
 impl fmt::Display for UnsatisfiedNames {
@@ -34,34 +36,28 @@ impl fmt::Display for UnsatisfiedNames {
                 self.asked
             )?,
         }
-        match self.mode {
-            SyncMode::Required => f.write_str("; commits wait until the setting or the members change"),
-            SyncMode::Preferred if self.has_stand_in => {
-                f.write_str("; commits wait for one of the other standbys instead")
-            }
-            SyncMode::Preferred | SyncMode::Async => {
-                f.write_str("; commits are acknowledged by fewer standbys than configured")
-            }
-        }
+        f.write_str(match self.mode {
+            SyncMode::Required => "; commits wait until the setting or the members change",
+            SyncMode::Preferred if self.has_stand_in => "; commits wait for one of the other standbys instead",
+            SyncMode::Preferred => "; commits are acknowledged by fewer standbys than configured",
+            SyncMode::Async => "; in mode async, the setting has no effect",
+        })?;
+        self.too_early.as_ref().map_or(Ok(()), |why| write!(f, "; {why}"))
     }
 }
 
 /// Describes why the members can never satisfy the setting; `None` if they can, or if no acknowledgements are required.
-/// In mode `preferred`, a cluster with a single voter has no problem, because there is no standby that could match.
+/// The default is no problem in mode `async`, nor for a sole voter in mode `preferred`, because nobody has asked for a standby.
 ///
 /// Before the first promotion and during an election, any eligible member may become the primary. In this case, the
 /// most favourable one is assumed.
 pub fn unsatisfiable_standby_names(state: &ClusterState) -> Option<UnsatisfiedNames> {
     let names = StandbyNames::parse(&state.settings.synchronous_standby_names).ok()?;
     let (mode, asked) = (state.settings.sync_mode, names.wanted_acks());
-    let waits = match mode {
-        SyncMode::Preferred => state.present_and_future_voters().count() > 1,
-        SyncMode::Required => true,
-        SyncMode::Async => false,
-    };
-    if !waits || asked == 0 {
+    if asked == 0 {
         return None;
     }
+
     let able_beside = |primary| names.standbys_of(primary, state).count();
     let able = match state.primary().filter(|_| state.election.is_none()) {
         Some(primary) => able_beside(primary.node),
@@ -72,7 +68,27 @@ pub fn unsatisfiable_standby_names(state: &ClusterState) -> Option<UnsatisfiedNa
     };
     let able = u32::try_from(able).unwrap_or(u32::MAX);
     let has_stand_in = able == 0 && state.primary().is_some_and(|it| StandbysNeeded::of(state, it.node).acks > 0);
-    (able < asked).then_some(UnsatisfiedNames { mode, asked, able, has_stand_in })
+
+    let is_default = StandbyNames::parse(&Settings::default().synchronous_standby_names).is_ok_and(|it| it == names);
+    let is_reported = match mode {
+        SyncMode::Required => true,
+        SyncMode::Preferred => !is_default || state.present_and_future_voters().count() > 1,
+        SyncMode::Async => !is_default && able == 0,
+    };
+    (is_reported && able < asked).then(|| UnsatisfiedNames {
+        mode,
+        asked,
+        able,
+        has_stand_in,
+        too_early: too_early(state),
+    })
+}
+
+/// Why the spare that the setting names does not count yet; `None` if the cluster version makes no difference.
+fn too_early(state: &ClusterState) -> Option<NotAllowedYet> {
+    let why = state.version.check(Feature::SyncSpare).err()?;
+    let upgraded = ClusterState { version: ClusterVersion::NEWEST, ..state.clone() };
+    upgraded.sync_spares().next().map(|_| why)
 }
 
 #[cfg(test)]
@@ -90,7 +106,7 @@ mod tests {
         for rule in ["ANY 1 (*)", "ANY 2 (*)", ""] {
             assert_eq!(problem(rule, SyncMode::Required), None, "{rule}");
         }
-        assert_eq!(problem("nobody", SyncMode::Async), None);
+        assert_eq!(problem("ANY 3 (*)", SyncMode::Async), None);
     }
 
     #[test]
@@ -99,5 +115,7 @@ mod tests {
         assert!(text.starts_with("no standby can acknowledge") && text.contains("commits wait"), "{text}");
         let text = problem("ANY 3 (*)", SyncMode::Preferred).expect("a problem");
         assert!(text.starts_with("only 2 of 3") && text.contains("fewer"), "{text}");
+        let text = problem("nobody", SyncMode::Async).expect("a problem");
+        assert!(text.starts_with("no standby can acknowledge") && text.contains("no effect"), "{text}");
     }
 }

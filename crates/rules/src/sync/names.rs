@@ -115,15 +115,32 @@ impl StandbyNames {
 
     /// The members that are named as standbys of `primary`.
     pub fn standbys_of(&self, primary: NodeId, state: &ClusterState) -> impl Iterator<Item = NodeId> {
-        let is_named = move |member: &Member| self.priority_of(member, state.site_of(primary)).is_some();
-        let others = state.members.iter().filter(move |(node, _)| **node != primary);
-        others.filter(move |(_, member)| is_named(member)).map(|(node, _)| *node)
+        let others = state.members.keys().copied().filter(move |node| *node != primary);
+        others.filter(move |node| self.priority(*node, state.site_of(primary), state).is_some())
     }
 
-    /// The priority of `member` as a standby of a primary on `site`, 1 for the highest; `None` if it is not named, is tagged
-    /// `no_sync`, or is a witness or a non-voter. With `ANY`, all have priority 1, as in PostgreSQL's `pg_stat_replication.sync_priority`.
-    /// Standbys that match the same `*` have the same priority.
-    pub fn priority_of(&self, member: &Member, site: &str) -> Option<u32> {
+    /// The priority of `node` as a standby of a primary on `site`, 1 for the highest; `None` if it is not named, or cannot be a sync
+    /// standby. With `ANY`, all have priority 1, as in PostgreSQL's `pg_stat_replication.sync_priority`. Standbys that match the
+    /// same `*` have the same priority.
+    pub fn priority(&self, node: NodeId, site: &str, state: &ClusterState) -> Option<u32> {
+        if state.is_spare(node) {
+            return self.priority_of_spare(node, state);
+        }
+        self.priority_of(state.members.get(&node)?, site)
+    }
+
+    /// `None` also if `node` is no [spare](super::spare).
+    pub(super) fn priority_of_spare(&self, node: NodeId, state: &ClusterState) -> Option<u32> {
+        let member = state.members.get(&node)?;
+        if !state.is_spare(node) || member.tags.no_sync || !state.allows_sync_spares() {
+            return None;
+        }
+        let is_its_name = |name: &StandbyName| matches!(name, StandbyName::Named(text) if member.name.matches(text));
+        self.names.iter().position(is_its_name).map(|place| self.priority_at(place))
+    }
+
+    /// The priority of a member that votes.
+    fn priority_of(&self, member: &Member, site: &str) -> Option<u32> {
         let tags = &member.tags;
         if !member.may_be_sync_standby() {
             return None;
@@ -135,9 +152,13 @@ impl StandbyNames {
             }
             StandbyName::Named(text) => member.name.matches(text),
         })?;
+        Some(self.priority_at(place))
+    }
+
+    fn priority_at(&self, place: usize) -> u32 {
         match self.method {
-            SyncMethod::First => Some(u32::try_from(place + 1).expect("the text is at most 8 KiB long")),
-            SyncMethod::Any => Some(1),
+            SyncMethod::First => u32::try_from(place + 1).expect("the text is at most 8 KiB long"),
+            SyncMethod::Any => 1,
         }
     }
 }

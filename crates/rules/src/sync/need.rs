@@ -12,12 +12,12 @@
 //! with its only standby, which is what mode `required` is for.
 //!
 //! A restored cluster begins with one member. The [other initial members](ClusterState::awaited_standbys) count before they join.
+//! Any other [new member](ClusterState::newcomer) counts only once it has caught up, or adding it could stop the writes.
 
 use std::collections::BTreeSet;
 
 use understudy_types::{NodeId, SyncMode, command_for};
 
-use super::names::StandbyNames;
 use crate::state::ClusterState;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -30,18 +30,15 @@ pub struct StandbysNeeded {
 impl StandbysNeeded {
     /// What `primary` needs, whether it is the primary now or would be the next one.
     pub fn of(state: &ClusterState, primary: NodeId) -> Self {
-        // An invalid setting is rejected when it is made.
-        let names = StandbyNames::parse(&state.settings.synchronous_standby_names).unwrap_or(StandbyNames::empty());
+        let names = state.standby_names();
         match state.settings.sync_mode {
             SyncMode::Required => {
                 Self { acks: names.wanted_acks(), among: names.standbys_of(primary, state).collect() }
             }
             SyncMode::Preferred if !names.is_empty() => {
-                let others =
-                    state.members.iter().filter(|(node, _)| **node != primary && state.leaving != Some(**node));
-                let among: BTreeSet<NodeId> =
-                    others.filter(|(_, member)| member.may_be_sync_standby()).map(|(node, _)| *node).collect();
-                let possible = among.len() + state.awaited_standbys.len();
+                let among = state.possible_standbys(primary);
+                let established = among.iter().filter(|node| state.newcomer != Some(**node)).count();
+                let possible = established + state.awaited_standbys.len();
                 if possible >= 2 { Self { acks: 1, among } } else { Self::default() }
             }
             SyncMode::Preferred | SyncMode::Async => Self::default(),
@@ -61,6 +58,19 @@ impl StandbysNeeded {
 }
 
 impl ClusterState {
+    /// The present and future voters that could be sync standbys of `primary`, named or not.
+    fn possible_standbys(&self, primary: NodeId) -> BTreeSet<NodeId> {
+        let others = self.members.iter().filter(|(node, _)| **node != primary && self.leaving != Some(**node));
+        others.filter(|(_, member)| member.may_be_sync_standby()).map(|(node, _)| *node).collect()
+    }
+
+    /// Whether commits in mode `preferred` begin to need a standby when the join of `node` ends.
+    pub(crate) fn is_second_standby(&self, node: NodeId) -> bool {
+        let Some(primary) = self.primary().filter(|_| self.newcomer == Some(node)) else { return false };
+        let possible = self.possible_standbys(primary.node);
+        possible.len() == 2 && possible.contains(&node)
+    }
+
     /// What an operator can do while commits wait for standbys that do not come. Completes "start a standby, or ...".
     pub fn how_to_go_on_alone(&self) -> String {
         let command = command_for(self.system_id, "config set synchronous_standby_names=''");
@@ -160,6 +170,23 @@ mod tests {
         let mut state = restored();
         join(&mut state, 2, MemberKind::Regular);
         assert_eq!(join(&mut state, 4, MemberKind::Witness), [0, 0]);
+    }
+
+    #[test]
+    fn a_new_second_standby_counts_when_its_join_has_ended() {
+        let with_witness = Scenario::new(3).member(3, |n3| n3.kind = MemberKind::Witness);
+        let mut state = ClusterState { election: None, ..with_witness.state };
+        assert_eq!(join(&mut state, 4, MemberKind::Regular), [0, 1]);
+        assert_eq!(join(&mut state, 5, MemberKind::Regular), [1, 1]);
+    }
+
+    #[test]
+    fn a_replacement_in_a_cluster_of_three_counts_at_once() {
+        let mut state = ClusterState { election: None, ..Scenario::new(3).list(&[2], 1).state };
+        let Member { address, tags, .. } = member(4);
+        let command = Command::ReplaceMember { generation: state.generation, old: id(3), new: id(4), address, tags };
+        apply(&mut state, &command);
+        assert_eq!(StandbysNeeded::of(&state, id(1)), StandbysNeeded { acks: 1, among: ids(&[2, 4]) });
     }
 
     #[test]

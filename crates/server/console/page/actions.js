@@ -117,11 +117,15 @@ async function set(change) {
   ];
 }
 
-/** @param {boolean} isOn */
-export function setAutomaticFailover(isOn) {
+/** @param {StatusResponse} status */
+export function toggleAutomaticFailover({ failover_off: isOn, members }) {
   const verb = isOn ? "Resume" : "Pause";
+  const resumed =
+    members.filter((member) => member.voter).length < 3
+      ? "With fewer than three voters, a failed primary will still not be replaced automatically."
+      : "A failed primary will be replaced automatically again. If the primary is down now, an election begins at once.";
   const effect = isOn
-    ? "A failed primary will be replaced automatically again. If the primary is down now, an election begins at once."
+    ? resumed
     : "If the primary fails, no other node will take over, and writes will stop until you resume or run a failover.";
   const run = () => set({ settings: { automatic_failover: isOn ? "on" : "off" } });
   confirm(`${verb} automatic failover`, verb, () => h("p", {}, effect), run);

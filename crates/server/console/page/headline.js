@@ -1,6 +1,6 @@
 // The state of the cluster in one sentence, above every view.
 
-import { setAutomaticFailover, successorsOf, switchOver } from "./actions.js";
+import { successorsOf, switchOver, toggleAutomaticFailover } from "./actions.js";
 import { ageMs, cluster, isOld } from "./cluster.js";
 import { h } from "./dom.js";
 import { count, duration, list, time } from "./format.js";
@@ -77,11 +77,7 @@ export function headline(overview) {
   const scheduled = status.scheduled && ` Scheduled switchover: ${status.scheduled}.`;
   const actions = may_change && [
     button("Switch over…", () => switchOver(status), !status.primary || successorsOf(status).length === 0 || isOld()),
-    button(
-      `${status.failover_off ? "Resume" : "Pause"} failover…`,
-      () => setAutomaticFailover(status.failover_off),
-      isOld(),
-    ),
+    button(`${status.failover_off ? "Resume" : "Pause"} failover…`, () => toggleAutomaticFailover(status), isOld()),
   ];
   return h(
     `div.headline.${tone}`,

@@ -379,8 +379,8 @@ server_settings! {
     witness: bool = "false", Switch, "true or false",
         switch, ToString::to_string;
 
-    /// This node joins as a standby that never votes and is never promoted, so that nothing waits for it: a read replica, or a
-    /// spare; later, members set-vote decides
+    /// This node joins as a standby that never votes and is never promoted automatically: a read replica, or a spare; later,
+    /// members set-vote decides
     non_voter: bool = "false", Switch, "true or false",
         switch, ToString::to_string;
 

@@ -293,3 +293,28 @@ fn a_wait_does_not_end_on_the_report_of_a_process_that_has_crashed() {
     assert!(is_outdated(Err("refused".to_owned()), 0));
     assert!(!is_outdated(Err("refused".to_owned()), 100));
 }
+
+#[test]
+fn a_spare_may_fail_unless_commits_need_it() {
+    let lines = |sync_state, mode: v1::SyncMode, acks| {
+        let primary = member("a", MemberRole::Primary, MemberState::Running, SyncState::Unspecified, 0);
+        let spare = member("b", MemberRole::Standby, MemberState::Streaming, sync_state, 0);
+        let members = vec![primary, v1::MemberStatus { non_voter: true, voter: false, ..spare }];
+        let sync = v1::SyncStatus { mode: mode.into(), acks, ..v1::SyncStatus::default() };
+        let listed = sync_line(&sync, &members);
+        let status = v1::StatusResponse { members, sync: Some(sync), tolerates_for_data: acks, ..Default::default() };
+        (tolerance_line(&status), listed)
+    };
+    let (preferred, required) = (v1::SyncMode::Preferred, v1::SyncMode::Required);
+
+    assert_eq!(lines(SyncState::Async, preferred, 0).0, "only b without interrupting writes or losing data");
+    assert_eq!(
+        lines(SyncState::Sync, preferred, 1).0,
+        "only b without interrupting writes, any 1 node without losing data"
+    );
+    assert_eq!(
+        lines(SyncState::Sync, required, 1).0,
+        "no node without interrupting writes, any 1 node without losing data"
+    );
+    assert!(lines(SyncState::Potential, preferred, 0).1.ends_with("without the spare b, so a takeover may lose them"));
+}

@@ -102,6 +102,9 @@ impl fmt::Display for BlockedElection {
 impl fmt::Display for UnmetCondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Voters { voters: 1, missing, .. } => {
+                write!(f, "the only voter has not sealed: bring back {}", missing.join(", "))
+            }
             Self::Voters { sealed, voters, needed, missing } => {
                 let more = needed.saturating_sub(*sealed);
                 write!(f, "{sealed} of {voters} voters sealed, {needed} are needed: ")?;

@@ -41,10 +41,12 @@ fn with_seal(mut observations: Observations, joiner: NodeId, timeline: u32) -> O
     observations
 }
 
-/// The node has caught up with the primary of timeline 1.
+/// The node has caught up with the primary of timeline 1, and with its cluster state.
 fn streaming(mut observations: Observations, node: NodeId) -> Observations {
+    let generation = observations.nodes[&observations.me].report.generation;
     let report = Arc::make_mut(&mut observations.nodes.get_mut(&node).expect("a report").report);
     (report.stream_state, report.timeline) = (StreamState::Streaming, TimelineId::FIRST);
+    report.generation = generation;
     observations
 }
 
@@ -270,7 +272,32 @@ fn a_cluster_grows_from_one_node_to_three() {
     let planned = step(&state, &raft(&[1, 2], &[3], &[3]), &seeding);
     assert_eq!(planned, Some(MembershipStep::SetVoters(ids(&[1, 2, 3]))));
     let voter = Command::AddVoter { generation: state.generation, node: id(3) };
-    assert_eq!(step(&state, &raft(&[1, 2, 3], &[], &[]), &seeding), Some(MembershipStep::Propose(Box::new(voter))));
+    let all = raft(&[1, 2, 3], &[], &[]);
+    assert_eq!(step(&state, &all, &seeding), Some(MembershipStep::Propose(Box::new(voter.clone()))));
+
+    // Commits need a standby after its join, so that ends only when it has caught up.
+    apply_ok(&mut state, &voter);
+    let seeding = with_seal(observations(state.generation), id(3), 1);
+    assert_eq!(step(&state, &all, &seeding), None);
+    let finish = Command::FinishJoin { generation: state.generation, node: id(3) };
+    assert_eq!(step(&state, &all, &streaming(seeding, id(3))), Some(MembershipStep::Propose(Box::new(finish))));
+}
+
+#[test]
+fn a_heartbeat_from_before_the_request_does_not_enlarge_the_majority() {
+    let mut state = ClusterState { sync: SyncList::default(), ..settled(2) };
+    state.members.entry(id(2)).and_modify(|n2| (n2.kind, n2.voter) = (MemberKind::NonVoter, false));
+    let before = streaming(with_seal(observations(state.generation), id(2), 1), id(2));
+    let command = Command::SetVote { generation: state.generation, node: id(2), votes: true };
+    apply_ok(&mut state, &command);
+
+    let mut silent = observations(state.generation);
+    silent.nodes.insert(id(2), before.nodes[&id(2)].clone());
+    assert_eq!(step(&state, &raft(&[1], &[2], &[2]), &silent), None);
+    assert_eq!(step(&state, &raft(&[1, 2], &[], &[]), &silent), None);
+
+    let answered = streaming(silent, id(2));
+    assert_eq!(step(&state, &raft(&[1], &[2], &[2]), &answered), Some(MembershipStep::SetVoters(ids(&[1, 2]))));
 }
 
 #[test]

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use understudy_types::{Generation, NodeId, SyncMode, SystemId, TimelineId, TimelineSwitch, limits};
 
 use super::members::{
-    add_member, add_voter, admit_name, drop_member, finish_join, finish_removal, record_outage, remove_member,
-    replace_member, retag, set_address,
+    add_member, add_voter, admit_name, check_no_sync_spare, drop_member, finish_join, finish_removal, record_outage,
+    remove_member, replace_member, retag, set_address,
 };
 use super::rejection::{StillCounted, SyncListExclusion};
 use super::votes::{begin_swap, end_swap, give_vote, take_vote};
@@ -31,6 +31,7 @@ pub fn apply(state: &mut ClusterState, command: &Command) -> Outcome {
     match next_state(state, command) {
         Ok(mut next) => {
             next.generation = state.generation.next();
+            next.newcomer = next.newcomer.filter(|node| next.joining == Some(*node));
             reseed::end_if_impossible(&mut next);
             *state = next;
             Outcome::Applied { generation: state.generation }
@@ -133,7 +134,14 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
         }
         Command::SetVote { generation, node, votes } => {
             check_generation(state, *generation)?;
-            if *votes { give_vote(state, *node) } else { take_vote(state, *node) }
+            if !*votes {
+                return take_vote(state, *node);
+            }
+            let next = give_vote(state, *node)?;
+            if state.is_non_voter(*node) && !state.is_sync_spare(*node) {
+                check_no_sync_spare(state)?;
+            }
+            Ok(next)
         }
         Command::BeginSwap { generation, spare } => {
             check_generation(state, *generation)?;
@@ -397,9 +405,9 @@ fn check_sync_list(state: &ClusterState, sync: &SyncList, primary: NodeId) -> Re
         let why = match listed.kind {
             _ if *node == primary => SyncListExclusion::ThePrimary,
             MemberKind::Witness => SyncListExclusion::Witness,
-            MemberKind::NonVoter => SyncListExclusion::NonVoter,
-            MemberKind::Regular if listed.tags.no_sync => SyncListExclusion::NoSync,
-            MemberKind::Regular => continue,
+            MemberKind::NonVoter if !state.allows_sync_spares() => SyncListExclusion::NonVoter,
+            MemberKind::Regular | MemberKind::NonVoter if listed.tags.no_sync => SyncListExclusion::NoSync,
+            MemberKind::Regular | MemberKind::NonVoter => continue,
         };
         return Err(Rejection::NotForTheSyncList { name: listed.name.clone(), why });
     }
@@ -434,6 +442,11 @@ pub(crate) fn still_counted(state: &ClusterState, node: NodeId) -> Option<StillC
         () if state.primary().is_some_and(|primary| primary.node == node) => Some(StillCounted::AsThePrimary),
         () => None,
     }
+}
+
+/// Why the leaving `node` cannot be dropped yet. A synchronous spare stays on the sync list.
+pub(crate) fn still_needed(state: &ClusterState, node: NodeId) -> Option<StillCounted> {
+    still_counted(state, node).filter(|why| *why != StillCounted::OnTheSyncList || !state.is_sync_spare(node))
 }
 
 /// Applies all changes to the settings, or none.

@@ -6,9 +6,9 @@
 use understudy_types::{NodeId, NodeName, SyncMode, TimelineId, limits};
 
 use super::Rejection;
-use super::apply::{check_no_election, member, still_counted};
+use super::apply::{check_no_election, member, still_counted, still_needed};
 use crate::state::replay::Since;
-use crate::state::{ClusterState, Member, MemberKind, Tags};
+use crate::state::{ClusterState, Member, MemberKind, SyncList, Tags};
 
 /// `new` takes over the name of `old`. Rejected if the WAL of `old` is relied on: the sync list shows which nodes have
 /// all acknowledged commits (INV-DURABLE), and the seal of the primary alone allows a promotion. Also rejected while
@@ -35,7 +35,7 @@ pub(super) fn replace_member(
         next.leaving = None;
         next.leaving_stays = false;
     }
-    if let Some(why) = still_counted(state, old) {
+    if let Some(why) = still_counted(state, old).filter(|_| former.kind.gets_vote()) {
         return Err(Rejection::StillNeeded { name: former.name, why });
     }
     check_new(state, new)?;
@@ -45,6 +45,7 @@ pub(super) fn replace_member(
     next.members.insert(new, Member { address, voter: false, tags, ..former.clone() });
     if former.voter || state.joining == Some(old) {
         next.joining = Some(new);
+        next.newcomer = (state.newcomer == Some(old)).then_some(new);
     }
     Ok(next)
 }
@@ -52,6 +53,11 @@ pub(super) fn replace_member(
 /// Makes `node` a former member. `state` still has the generation before the command.
 fn forget(state: &mut ClusterState, node: NodeId) {
     let Some(former) = state.members.remove(&node) else { return };
+    if state.sync.members.contains(&node) {
+        // The other members of the list may lack commits that only this spare has acknowledged, but an empty list is always
+        // correct (INV-DURABLE). Commits wait until the primary has recorded the next list.
+        state.sync = SyncList { mode: SyncMode::Required, members: [].into(), acks: state.sync.acks };
+    }
     state.damage_epochs.remove(&node);
     state.former_members.insert(node, former.name);
     if former.voter {
@@ -82,7 +88,9 @@ pub(super) fn add_member(state: &ClusterState, node: NodeId, new: Member) -> Res
     let is_awaited = next.awaited_standbys.remove(&new.name);
     if new.kind.gets_vote() {
         check_voters_settled(state)?;
+        check_no_sync_spare(state)?;
         next.joining = Some(node);
+        next.newcomer = (!is_awaited).then_some(node);
         // The cluster has a standby, and grows by another node than its list had. The rest of that list may never come.
         if !is_awaited && state.members.values().filter(|member| member.may_be_sync_standby()).count() > 1 {
             next.awaited_standbys.clear();
@@ -91,6 +99,14 @@ pub(super) fn add_member(state: &ClusterState, node: NodeId, new: Member) -> Res
     next.admitted_names.remove(&new.name);
     next.members.insert(node, new);
     Ok(next)
+}
+
+/// A second voter would take a synchronous spare off the sync list, and nobody else has the commits yet.
+pub(super) fn check_no_sync_spare(state: &ClusterState) -> Result<(), Rejection> {
+    match state.sync_spares().next() {
+        Some(spare) => Err(Rejection::SyncSpare { name: member(state, spare)?.name.clone() }),
+        None => Ok(()),
+    }
 }
 
 /// Checks that no change of the voters is in progress.
@@ -125,14 +141,14 @@ pub(super) fn remove_member(state: &ClusterState, node: NodeId) -> Result<Cluste
         forget(&mut next, node);
         return Ok(next);
     }
-    Ok(ClusterState { leaving_stays: false, ..begin_leaving(state, node)? })
+    begin_leaving(state, node, false)
 }
 
-/// Makes `node` the one that leaves the voters, if the others can go on without it.
-pub(super) fn begin_leaving(state: &ClusterState, node: NodeId) -> Result<ClusterState, Rejection> {
+/// Makes `node` the one that leaves the voters, if the others can go on without its vote. It `stays` as a non-voter, or is removed.
+pub(super) fn begin_leaving(state: &ClusterState, node: NodeId, stays: bool) -> Result<ClusterState, Rejection> {
     let leaves = member(state, node)?;
     if state.leaving == Some(node) {
-        return Ok(state.clone());
+        return Ok(ClusterState { leaving_stays: stays, ..state.clone() });
     }
     check_nobody_leaves(state)?;
     if let Some(joining) = state.joining.filter(|joining| *joining != node) {
@@ -143,8 +159,9 @@ pub(super) fn begin_leaving(state: &ClusterState, node: NodeId) -> Result<Cluste
     if !others().any(|member| member.voter && member.is_eligible()) {
         return Err(Rejection::LastCandidate { name: name() });
     }
-    let standbys =
-        others().filter(|member| member.kind.is_relied_on() && !member.tags.no_sync).count().saturating_sub(1);
+    let next = ClusterState { leaving: Some(node), leaving_stays: stays, joining: None, ..state.clone() };
+    let voting_standbys = others().filter(|member| member.may_be_sync_standby()).count().saturating_sub(1);
+    let standbys = voting_standbys + next.sync_spares().count();
     let acks = state.sync.acks;
     if state.settings.sync_mode == SyncMode::Required && standbys < usize::try_from(acks).unwrap_or(usize::MAX) {
         return Err(Rejection::StandbyNeeded { name: name(), acks });
@@ -153,7 +170,7 @@ pub(super) fn begin_leaving(state: &ClusterState, node: NodeId) -> Result<Cluste
     if state.primary().is_some_and(|primary| primary.node == node) {
         return Err(Rejection::PrimaryCannotLeave { name: name() });
     }
-    Ok(ClusterState { leaving: Some(node), joining: None, ..state.clone() })
+    Ok(next)
 }
 
 /// See [`super::Command::DropMember`].
@@ -163,7 +180,7 @@ pub(super) fn drop_member(state: &ClusterState, node: NodeId) -> Result<ClusterS
     if state.leaving != Some(node) {
         return Err(Rejection::NotLeaving { node });
     }
-    if let Some(why) = still_counted(state, node) {
+    if let Some(why) = still_needed(state, node) {
         return Err(Rejection::StillNeeded { name: former.name, why });
     }
     let mut next = state.clone();

@@ -100,6 +100,11 @@ pub enum Rejection {
     Swapping,
     #[error("the roles cannot be swapped: {why}")]
     CannotSwap { why: String },
+    #[error(
+        "with a second voter, commits would no longer wait for the spare {name}; first run `members set-vote {name} yes`, or take \
+         it out of synchronous_standby_names"
+    )]
+    SyncSpare { name: NodeName },
     #[error("{name} is a witness, and has nothing but its vote; remove it instead")]
     WitnessMustVote { name: NodeName },
     #[error("{name} is the primary, so it cannot leave the voters; first make a switchover")]

@@ -6,7 +6,9 @@ use understudy_types::{NodeId, SyncMode};
 use super::Rejection;
 use super::apply::{check_no_election, member};
 use super::members::{begin_leaving, check_no_swap, check_voters_settled};
+use crate::state::replay::Since;
 use crate::state::{ClusterState, Member, MemberKind};
+use crate::sync::StandbysNeeded;
 
 /// Also cancels the loss of a vote that `node` still has.
 pub(super) fn give_vote(state: &ClusterState, node: NodeId) -> Result<ClusterState, Rejection> {
@@ -23,6 +25,7 @@ pub(super) fn give_vote(state: &ClusterState, node: NodeId) -> Result<ClusterSta
         check_voters_settled(state)?;
         next.members.insert(node, Member { kind: MemberKind::Regular, ..present.clone() });
         next.joining = Some(node);
+        next.newcomer = Some(node);
     }
     Ok(next)
 }
@@ -34,7 +37,7 @@ pub(super) fn take_vote(state: &ClusterState, node: NodeId) -> Result<ClusterSta
     match present.kind {
         MemberKind::Witness => Err(Rejection::WitnessMustVote { name: present.name.clone() }),
         MemberKind::NonVoter => Ok(state.clone()),
-        MemberKind::Regular => Ok(ClusterState { leaving_stays: true, ..begin_leaving(state, node)? }),
+        MemberKind::Regular => begin_leaving(state, node, true),
     }
 }
 
@@ -79,12 +82,27 @@ impl ClusterState {
             format!("that needs a sole voter and a non-voter; give {name} a vote with: members set-vote {name} yes")
         } else if !(Member { kind: MemberKind::Regular, ..present.clone() }).is_eligible() {
             format!("{name} has failover_priority 0 or recovery_min_apply_delay; restart it without")
-        } else if self.settings.sync_mode == SyncMode::Required {
+        } else if self.settings.sync_mode != SyncMode::Required {
+            return Ok(());
+        } else if !Since::SyncSpares.holds_in(self.version) {
             format!("with sync_mode = required, both nodes must vote; run: members set-vote {name} yes")
+        } else if !self.has_standbys_after_swap(spare) {
+            "with sync_mode = required, commits would wait afterwards; name both nodes in synchronous_standby_names, and \
+             start neither with no_sync"
+                .to_owned()
         } else {
             return Ok(());
         };
         Err(Rejection::CannotSwap { why })
+    }
+
+    /// Whether the setting names enough spares once `spare` is the sole voter.
+    fn has_standbys_after_swap(&self, spare: NodeId) -> bool {
+        let mut swapped = self.clone();
+        for (node, member) in &mut swapped.members {
+            member.kind = if *node == spare { MemberKind::Regular } else { MemberKind::NonVoter };
+        }
+        StandbysNeeded::of(&swapped, spare).is_met(|_| true)
     }
 }
 

@@ -16,12 +16,15 @@ function facts({ status, timelines }) {
   const { tolerates_for_writes: forWrites, tolerates_for_data: forData, sync } = status;
   /** @param {number} nodes */
   const tolerance = (nodes) => (nodes > 0 ? `Any ${count(nodes, "node")}` : state("warn", "No node"));
+  const isNeeded = (/** @type {string} */ name) => sync.mode === "required" && sync.members.includes(name);
+  const hasSpare = status.members.some((member) => member.non_voter && isHeard(member) && !isNeeded(member.name));
+  const mayFail = forWrites === 0 && hasSpare ? state("warn", "No voter") : tolerance(forWrites);
   const since = timelines.at(-1)?.time;
   const waitsFor = sync.acks === 0 ? "No standby" : `${sync.acks} of ${count(sync.members.length, "standby")}`;
   return h(
     "dl.facts",
     {},
-    fact("May fail now", tolerance(forWrites), "without interrupting writes"),
+    fact("May fail now", mayFail, "without interrupting writes"),
     fact("May be lost now", tolerance(forData), "without losing a commit"),
     fact(
       "Commits wait for",
