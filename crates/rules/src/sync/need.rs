@@ -64,11 +64,12 @@ impl ClusterState {
         others.filter(|(_, member)| member.may_be_sync_standby()).map(|(node, _)| *node).collect()
     }
 
-    /// Whether commits in mode `preferred` begin to need a standby when the join of `node` ends.
+    /// Whether commits begin to need a standby when the join of `node` ends.
     pub(crate) fn is_second_standby(&self, node: NodeId) -> bool {
         let Some(primary) = self.primary().filter(|_| self.newcomer == Some(node)) else { return false };
         let possible = self.possible_standbys(primary.node);
-        possible.len() == 2 && possible.contains(&node)
+        let follows_count = self.settings.sync_mode == SyncMode::Preferred && !self.standby_names().is_empty();
+        follows_count && possible.len() == 2 && possible.contains(&node)
     }
 
     /// What an operator can do while commits wait for standbys that do not come. Completes "start a standby, or ...".
