@@ -225,6 +225,24 @@ async fn a_primary_that_is_cut_off_from_its_spare_hands_over_through_the_reposit
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_primary_whose_commits_wait_for_its_spare_answers_the_claim_of_that_spare() -> Result<()> {
+    let mut cluster = two_distant_machines().await?;
+    let archive = Archive::begin(&cluster).await?;
+    archive.wait_complete(&cluster).await?;
+    at(&cluster, &["config", "set", "synchronous_standby_names=b", "sync_mode=required"]).await?;
+    put(&cluster, "a", "last").await?;
+    cluster.wait_rejoined("b", WAIT_MAX).await?;
+    cluster.network().apply(&Fault::both_ways("a", "b"))?;
+
+    let said = understudy(&["promote", "--replace", "--endpoints", cluster.address("b"), "--timeout=60s"]).await?;
+    ensure!(said.contains("nothing is lost"), "{said}");
+    ensure!(!cluster.client("a", WAIT_MAX).status().await?.fenced.is_empty());
+    wait_for_key(&cluster, "b", "last", Consistency::Linearizable).await?;
+    cluster.kill9_all()
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_claim_of_a_copied_disk_is_turned_down_while_its_member_runs() -> Result<()> {
     let mut cluster = two_machines().await?;
     let archive = Archive::begin(&cluster).await?;

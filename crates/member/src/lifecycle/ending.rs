@@ -8,11 +8,12 @@ use tokio::time::{Instant, sleep, timeout};
 use understudy_backup::archive::ArchiveLocation;
 use understudy_backup::repository::lifecycle::{EndNote, EndReason};
 use understudy_backup::repository::{Repository, RepositoryError};
+use understudy_engine::CancelWaiting;
 use understudy_rules::lifecycle::{Demotion, Fence, SuccessorKind};
 use understudy_rules::settings::{ArchiveMode, Settings};
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::Command;
-use understudy_types::{Position, WatchExt};
+use understudy_types::{Position, SyncMode, WatchExt};
 
 use crate::node::NodeHandles;
 use crate::tasks::Task;
@@ -107,8 +108,13 @@ async fn complete(node: &NodeHandles, ending: EndReason) -> Result<(), Failure> 
         users::store(node, &state).await?;
     }
 
-    let mut end = end_segment(node).await?;
-    until(node, |view| view.archived() >= Some(end.lsn)).await;
+    let (mut end, is_in_whole_segment) = tokio::select! {
+        end = end_segment(node) => (end?, true),
+        end = end_without_spare(node), if matches!(ending, EndReason::Claim(_)) => (end, false),
+    };
+    if is_in_whole_segment {
+        until(node, |view| view.archived() >= Some(end.lsn)).await;
+    }
     if let Some(repository) = &repository {
         let ended = EndNote { end, settings: state.settings.clone() };
         // Another attempt would fill another segment.
@@ -140,6 +146,27 @@ pub(super) async fn end_segment(node: &NodeHandles) -> Result<Position, Failure>
     let end = engine.visible().get();
     engine.switch_segment(deadline).await?;
     Ok(end)
+}
+
+/// Returns once commits wait for a synchronous spare that is away, probably because the claim is its own. No segment can end then,
+/// but the spare has all that was acknowledged. The waiting commits end as unknown, so that none is acknowledged after the returned
+/// position (INV-REPLACED).
+async fn end_without_spare(node: &NodeHandles) -> Position {
+    let needs_spare = |state: &ClusterState| {
+        state.settings.sync_mode == SyncMode::Required
+            && state.sync_spares().next().is_some()
+            && !state.may_lose_commits()
+    };
+    loop {
+        let is_away = node.upstream.sync().is_some_and(|sync| sync.lacks_standbys());
+        if let Some(engine) =
+            node.view.with(|view| view.engine.clone().filter(|_| is_away && needs_spare(&view.cluster)))
+        {
+            engine.cancel_waiting(CancelWaiting::All);
+            return engine.visible().get();
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
 }
 
 /// Returns how many bytes of WAL stay unarchived because this server stops. That is zero unless it is the last primary.

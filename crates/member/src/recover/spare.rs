@@ -14,7 +14,7 @@ use std::time::Duration;
 use understudy_backup::follow::recovery::Promotion;
 use understudy_backup::replacement::{DataError, Promoted, ReplacementError};
 use understudy_rules::replacement::{Kind, Request, RestoreMethod};
-use understudy_types::{WatchExt, run_blocking};
+use understudy_types::run_blocking;
 
 use super::{RecoveryReport, Survivor};
 use crate::error::NodeError;
@@ -68,10 +68,6 @@ pub(crate) async fn take_over(
         }
     };
 
-    if !is_complete {
-        let primary = node.view.with(|view| view.cluster.names_of(&view.cluster.present_voters()).join(", "));
-        warnings.push(format!("commits that only {primary} has, and that are not in the archive, are lost"));
-    }
     if gain.users_unchecked {
         warnings.push("the users could not be compared with a repository; check \"understudy user list\"".to_owned());
     }
