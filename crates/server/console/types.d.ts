@@ -36,6 +36,7 @@ interface MemberStatus {
   lag_bytes: number;
   upstream: string;
   relayed: boolean;
+  voter: boolean;
   non_voter: boolean;
   failover_priority: number;
   http_address: string;
