@@ -123,7 +123,7 @@ impl Replacement {
             let own_attempt = self.attempt.filter(|_| claimed_against.is_some() || self.claim.is_some());
             let CaughtUp { cluster, evidence, .. } = catch_up(data).await?;
             let mut gathered = self.gather(evidence, Some(&cluster)).await;
-            if own_attempt.is_some_and(|id| id != gathered.new) {
+            if own_attempt.is_some_and(|id| gathered.line.is_void(id)) {
                 return Err(ReplacementError::Lifted { old: self.old });
             }
 

@@ -186,6 +186,23 @@ async fn a_consent_fences_the_rivals_that_it_has_seen_and_no_later_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_cluster_is_made_once_its_claim_is_dismissed_or_it_is_fenced_itself() {
+    let other = SystemId::new(3);
+    let dismissal = Note::own(NoteKind::Dismissal, OLD, NEW);
+    let fence = Note { kind: NoteKind::Claim, cluster: NEW, other, directory: OLD };
+    for note in [dismissal, fence] {
+        let fixture = Fixture::new().await;
+        let meanwhile = async |step| {
+            if step == 2 {
+                fixture.old.put_notes(&[note]).await.unwrap();
+            }
+        };
+        let refusal = fixture.promote(Request { accepts_loss: true, ..REPLACE }, meanwhile).await.0.unwrap_err();
+        assert!(refusal.contains("is void"), "{note:?}: {refusal}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_repetition_takes_its_own_claim_for_no_rival() {
     let attempt = SystemId::new(3);
     let fixture = Fixture::new().await;
