@@ -67,6 +67,9 @@ impl Facts {
         match (&self.restore, &gain.problem) {
             _ if self.is_handed_over => "nothing is lost up to the demotion or fence of the old cluster".to_owned(),
             _ if self.is_complete(gain) => format!("{name} has every acknowledged commit"),
+            _ if others.is_empty() && gain.until.is_some() => {
+                format!("commits that are neither in the WAL of {name} nor in the archive are lost")
+            }
             _ if others.is_empty() => format!("commits that are missing in the WAL of {name} are lost"),
             (None, _) => format!("commits that only {others} have are lost permanently"),
             (Some(_), None) => format!("commits that only {others} have, and that are not in the archive, are lost"),
