@@ -137,7 +137,9 @@ impl Replacement {
             ) {
                 Decision::Refuse(why) => return Err(ReplacementError::Refused(why)),
                 Decision::Proceed { is_complete, mut warnings } => {
-                    if !is_complete && !self.request.is_copy() {
+                    let has_answered =
+                        gathered.demotion.is_none() && matches!(handover, Handover::Answered | Handover::Ended);
+                    if !is_complete && !has_answered && !self.request.is_copy() {
                         warnings.push((Kind::Notice, self.effect(&gathered, predecessor.is_encrypted, failure)));
                     }
                     let settings = gathered.last_settings.unwrap_or(cluster.settings);

@@ -13,8 +13,8 @@ use understudy_types::{NodeId, WatchExt};
 const MAJORITY_WAIT: Duration = Duration::from_secs(2);
 
 /// What is left to do if the missing voters never come back.
-pub const LOST_FOR_GOOD: &str =
-    "if they are lost permanently, a survivor can become a new cluster: understudy recover --replace";
+pub const LOST_FOR_GOOD: &str = "if they are lost permanently, a survivor can become a new cluster: a running spare with promote --replace, or a stopped \
+     member with understudy recover --replace";
 
 /// Which voters are missing if too few are left for a majority. `None` on a node that does not take part, because it may know
 /// only the members of the past.
