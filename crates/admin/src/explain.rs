@@ -60,8 +60,8 @@ pub(crate) fn explain(view: &NodeView) -> v1::ExplainResponse {
         && view.cluster.has_sole_voter()
     {
         return summary(format!(
-            "{name} is the primary and the only voter, so no other node takes over by itself; if it is lost, run \
-             understudy promote --replace on the spare {spares}{blocked}"
+            "{name} is the primary and the only voter, so no other node takes over by itself; if it is lost, run the command \
+             promote --replace on the spare {spares}{blocked}"
         ));
     }
     let runs = view.health.runs(primary);

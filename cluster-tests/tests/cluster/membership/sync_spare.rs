@@ -53,6 +53,7 @@ async fn write_until_failure(client: NodeClient, writer: usize) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_takeover_under_load_loses_no_acknowledged_commit() -> Result<()> {
     let mut cluster = synchronous("required").await?;
+    at(&cluster, &["slot", "create", "own", "--prefix", "k/"]).await?;
     let writers = (0..8).map(|writer| tokio::spawn(write_until_failure(cluster.client("a", WAIT_MAX), writer)));
     let writers = Vec::from_iter(writers);
     wait_for_key(&cluster, "a", "load/0/50", Consistency::Linearizable).await?;
@@ -69,6 +70,7 @@ async fn a_takeover_under_load_loses_no_acknowledged_commit() -> Result<()> {
     let said = understudy(&["promote", "--replace", "--endpoints", cluster.address("b"), "--timeout=60s"]).await?;
     ensure!(said.contains("'a, b' with sync_mode=required; unless a has changed that alone"), "{said}");
     ensure!(said.contains("to release them, run: understudy config set synchronous_standby_names=''"), "{said}");
+    ensure!(!said.contains("inert"), "the slot goes on: {said}");
     ensure_commits_wait(&cluster, "b").await?;
     wait_for_key(&cluster, "b", "load/0/0", Consistency::Linearizable).await?;
     let client = cluster.client("b", WAIT_MAX);

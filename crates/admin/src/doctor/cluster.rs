@@ -70,7 +70,7 @@ pub(super) fn of_nodes(status: &v1::StatusResponse) -> Vec<Finding> {
         )),
         (1, Some(spare)) => findings.push(risk(
             Kind::OneVoter,
-            "there is one voter, so there is no automatic failover: a non-voter takes over only by understudy promote --replace",
+            "there is one voter, so there is no automatic failover: a non-voter takes over only by the command promote --replace",
             format!("for an automatic failover, you need three voters, of which one may be a witness; first run: {}", give_vote(spare)),
         )),
         (1, None) => findings.push(risk(

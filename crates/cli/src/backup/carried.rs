@@ -6,6 +6,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use serde::Serialize;
 use understudy_api::status::present_and_future_voters;
+use understudy_api::v1;
 use understudy_backup::restore::{Leftovers, time_text};
 use understudy_client::Client;
 use understudy_types::{SystemId, command_for};
@@ -79,6 +80,15 @@ impl CarriedOver {
 
     /// Asks a cluster that runs.
     pub async fn ask(client: &Client) -> Self {
+        Self::ask_with_slots(client, |_| true).await
+    }
+
+    /// Like [`Self::ask`], without the slots that go on after a takeover.
+    pub async fn ask_new_cluster(client: &Client) -> Self {
+        Self::ask_with_slots(client, |slot| slot.invalidation_reason() != v1::InvalidationReason::Unspecified).await
+    }
+
+    async fn ask_with_slots(client: &Client, is_listed: fn(&v1::Slot) -> bool) -> Self {
         let asking = async {
             let prepared = client.prepared().await?.into_iter().map(|txn| PreparedJson {
                 global_id: txn.global_id.to_string(),
@@ -86,7 +96,8 @@ impl CarriedOver {
                 position: txn.position.into(),
                 time: time_text(DateTime::<Utc>::from(txn.time).timestamp_micros()),
             });
-            let slots = client.list_slots().await?.slots;
+            let mut slots = client.list_slots().await?.slots;
+            slots.retain(is_listed);
             let subscriptions = client.list_subscriptions().await?.subscriptions;
             // The id takes a while if a node is frozen.
             let has_advice = prepared.len() + slots.len() + subscriptions.len() > 0;

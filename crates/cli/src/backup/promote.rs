@@ -92,8 +92,11 @@ async fn new_cluster_report(
     };
 
     let has_ended = status.as_ref().is_some_and(is_done);
-    let carried =
-        if has_ended { CarriedOver::ask(client).await } else { CarriedOver::unreadable("no writes are accepted") };
+    let carried = if has_ended {
+        CarriedOver::ask_new_cluster(client).await
+    } else {
+        CarriedOver::unreadable("no writes are accepted")
+    };
     let text = status.as_ref().map(|status| new_cluster_text(promoted, status, &carried));
     let report = Report::new(text.unwrap_or_default(), carried.json(promoted));
     if has_ended {
