@@ -29,8 +29,8 @@ use understudy_rules::state::rewind::Rewind;
 use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_store::{RocksConfig, RocksStore, StoreError};
 use understudy_types::data_dir::{
-    DAMAGE_FOUND, IDENTITY, PEERS, PROMISES, RAFT, RECOVERING, RESTORED, RESTORED_NEW, REVERTED, STORE, SUCCESSORS,
-    TRIAL, WAL, WAL_NEW,
+    DAMAGE_FOUND, IDENTITY, OUTDATED, PEERS, PROMISES, RAFT, RECOVERING, RESTORED, RESTORED_NEW, REVERTED, STORE,
+    SUCCESSORS, TRIAL, WAL, WAL_NEW,
 };
 use understudy_types::text::with_causes;
 use understudy_types::{
@@ -174,7 +174,7 @@ pub fn complete(data_dir: &Path) -> Result<(), NewClusterError> {
 
 /// Removes what a node was and has promised as a member of the old cluster.
 fn forget_member(data_dir: &Path) -> Result<(), NewClusterError> {
-    for name in [IDENTITY, PROMISES, RAFT, DAMAGE_FOUND, PEERS, RECOVERING, REVERTED, SUCCESSORS, TRIAL] {
+    for name in [IDENTITY, PROMISES, RAFT, DAMAGE_FOUND, PEERS, RECOVERING, REVERTED, SUCCESSORS, TRIAL, OUTDATED] {
         let path = data_dir.join(name);
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         match removed {

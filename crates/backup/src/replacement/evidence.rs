@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use understudy_rules::lifecycle::{SuccessorKind, Successors};
 use understudy_rules::reads::reading::{Verdict, judge};
-use understudy_rules::replacement::line::Line;
+use understudy_rules::replacement::line::{Line, NoteKind};
 use understudy_rules::replacement::{Findings, Handover, Kind, RestoreMethod};
 use understudy_rules::settings::{ArchiveMode, SETTINGS, Settings};
 use understudy_rules::state::timeline_history;
@@ -68,7 +68,7 @@ impl Replacement {
         let read = self.read_notes(&mut gathered).await;
         gathered.findings.extend(read.as_ref().err().map(unknown_lifecycle));
         gathered.line.learn(local.successors.all());
-        gathered.find_rivals(self.attempt.filter(|_| !self.request.is_copy()));
+        gathered.find_rivals(self.attempt.filter(|_| !self.request.is_copy()), self.given.as_ref()).await;
 
         let claim = Claim { old: self.old, new: gathered.new };
         if gathered.line.fences_of(claim.old).contains(&claim.new) && !gathered.original_url.is_empty() {
@@ -159,15 +159,19 @@ impl Replacement {
 }
 
 impl Gathered {
-    fn find_rivals(&mut self, attempt: Option<SystemId>) {
+    async fn find_rivals(&mut self, attempt: Option<SystemId>, given: Option<&Repository>) {
         self.new = attempt.filter(|id| !self.line.is_void(*id)).unwrap_or(self.new);
         self.rivals = self.line.rivals();
         self.rivals.remove(&self.new);
         self.findings.extend(self.rivals.iter().map(|id| (Kind::Rival(*id), describe_rival(&self.line, *id))));
 
-        for id in self.line.dismissed().difference(&self.rivals) {
+        let Some(given) = given else { return };
+        for &id in self.line.dismissed().difference(&self.rivals) {
+            // A primary turns down the claim of a member that it still hears. No operator has decided that.
+            let is_turned_down = !self.line.has(NoteKind::Unfence, self.line.cluster, id)
+                && matches!(given.impatiently(given.survivor_of(id)).await, Ok(Some(_)));
             let why = format!("the old cluster has gone on, and has dismissed the earlier attempt {id} to replace it");
-            self.findings.push((Kind::Dismissed(*id), why));
+            self.findings.extend((!is_turned_down).then_some((Kind::Dismissed(id), why)));
         }
     }
 

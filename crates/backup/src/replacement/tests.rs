@@ -105,6 +105,32 @@ impl Fixture {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_the_dismissal_of_an_operator_stops_restore_from() {
+    let earlier = SystemId::new(3);
+    let member = Some(NodeId::new(1));
+    for (survivor, is_unfenced, is_refused) in [(member, false, false), (member, true, true), (None, false, true)] {
+        let fixture = Fixture::new().await;
+        let predecessor = Predecessor {
+            system_id: OLD,
+            successor_kind: Some(SuccessorKind::Replaces),
+            repositories: vec![fixture.old.url().to_owned()],
+            is_encrypted: false,
+            survivor,
+        };
+        announce(&predecessor, earlier, None).await.unwrap();
+        if is_unfenced {
+            let notes = [Note::own(NoteKind::Unfence, OLD, earlier)];
+            fixture.old.put_notes(&notes).await.unwrap();
+        }
+        fixture.old.note_successor(earlier, SuccessorKind::Dismissed).await.unwrap();
+
+        let (outcome, _) =
+            fixture.promote(Request { method: RestoreMethod::RestoreFrom, ..REPLACE }, async |_| {}).await;
+        assert_eq!(outcome.is_err(), is_refused, "{survivor:?}, {is_unfenced}: {outcome:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn slow_reading_does_not_use_up_the_time_for_an_answer() {
     let fixture = Fixture::new().await;
     let meanwhile = async |step| match step {

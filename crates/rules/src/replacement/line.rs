@@ -53,7 +53,7 @@ pub struct Line {
 }
 
 impl Line {
-    fn has(&self, kind: NoteKind, cluster: SystemId, other: SystemId) -> bool {
+    pub fn has(&self, kind: NoteKind, cluster: SystemId, other: SystemId) -> bool {
         let in_directory = |id| Note { kind, cluster, other, directory: SystemId::new(id) };
         self.notes.range(in_directory(0)..=in_directory(u64::MAX)).next().is_some()
     }
