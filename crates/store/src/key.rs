@@ -81,7 +81,9 @@ pub fn with_version(mut prefix: Vec<u8>, lsn: Lsn) -> Vec<u8> {
 
 /// The key of the entry for a request id that the commit ending at `lsn` used.
 pub fn encode_request(id: &RequestId, lsn: Lsn) -> Vec<u8> {
-    with_version(id.as_bytes().to_vec(), lsn)
+    let mut prefix = Vec::with_capacity(id.as_bytes().len() + VERSION_BYTES);
+    prefix.extend_from_slice(id.as_bytes());
+    with_version(prefix, lsn)
 }
 
 /// Splits an encoded key into prefix and version; `None` if it is too short.

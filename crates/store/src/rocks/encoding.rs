@@ -18,9 +18,10 @@ pub(super) fn encode_format(has_metadata: bool, system_id: SystemId) -> Vec<u8> 
     [&version.to_le_bytes()[..], &system_id.get().to_le_bytes()].concat()
 }
 
-pub(super) fn encode_position(position: Position) -> Vec<u8> {
-    let mut out = position.lsn.get().to_le_bytes().to_vec();
-    out.extend_from_slice(&position.timeline.get().to_le_bytes());
+pub(super) fn encode_position(position: Position) -> [u8; 12] {
+    let mut out = [0; 12];
+    out[..8].copy_from_slice(&position.lsn.get().to_le_bytes());
+    out[8..].copy_from_slice(&position.timeline.get().to_le_bytes());
     out
 }
 

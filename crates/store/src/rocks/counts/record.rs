@@ -77,9 +77,7 @@ impl RecordEnd {
     }
 
     fn put_head(&self, applied: Position, batch: &mut WriteBatch, meta: &impl AsColumnFamilyRef) {
-        let mut head = encode_position(applied);
-        head.put_u64_le(self.bytes());
-        head.put_u32_le(self.checksum);
+        let head = [&encode_position(applied)[..], &self.bytes().to_le_bytes(), &self.checksum.to_le_bytes()].concat();
         batch.put_cf(meta, HEAD, head);
     }
 
