@@ -46,18 +46,17 @@ fn put(number: u64) -> v1::CommitRequest {
     v1::CommitRequest { operations: vec![operation], ..Default::default() }
 }
 
-/// The average of the quietest round, because the timers of the server allocate, too.
+/// The count of a quiet call. The timers of the server allocate, too, and on a busy machine they fall into most calls.
 async fn allocations_of(mut call: impl AsyncFnMut(u64)) -> u64 {
-    const CALLS: u64 = 5;
-    let mut least = u64::MAX;
-    for round in 0..40 {
+    let mut counts = Vec::new();
+    for number in 0..200 {
         let before = allocations_of_other_threads();
-        for number in 0..CALLS {
-            call((round * CALLS + number) % KEYS).await;
-        }
-        least = least.min((allocations_of_other_threads() - before) / CALLS);
+        call(number % KEYS).await;
+        counts.push(allocations_of_other_threads() - before);
     }
-    least
+    counts.sort_unstable();
+    // Not the lowest, because what the server does after an answer may be counted for the next call.
+    counts[counts.len() / 20]
 }
 
 #[tokio::test]
@@ -65,7 +64,8 @@ async fn frequent_calls_allocate_little() {
     if isolation::has_passed_in_own_process() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
+    // The longer a put waits for a disk, the more timers fall into it.
+    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let stop = CancellationToken::new();
     let (url, server) = start_server(dir.path().to_str().unwrap(), stop.clone());
     let mut client = KvClient::new(tonic::transport::Endpoint::from_shared(url).unwrap().connect_lazy());
