@@ -107,7 +107,6 @@ impl Replacement {
         }
     }
 
-    /// See the module.
     pub async fn promote(&mut self, data: &mut impl PausedData) -> Result<Promoted, ReplacementError> {
         Box::pin(self.run(data)).await.map_err(|error| error.after(self.claim))
     }

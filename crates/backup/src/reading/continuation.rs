@@ -26,7 +26,7 @@ pub struct LocalWal<'a> {
 /// What a repository has after the WAL of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Continuation {
-    /// For people.
+    /// A description for the error message.
     pub what: String,
     /// The archived WAL does not lead there from the end of the node.
     pub needs_restore: bool,
