@@ -11,7 +11,7 @@ use crate::error::ClientError;
 use crate::transport::call::{Attempt, Delivery};
 use crate::transport::classify::{Next, classify};
 use crate::transport::link::Link;
-use crate::transport::route::{Failure, RESEND_TIME};
+use crate::transport::route::{CallKind, Failure};
 
 /// Unlike [`ClientError`], into which it converts, this error keeps the reason of every refusal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -92,12 +92,12 @@ impl Client {
         deadline: Duration,
         send: impl Fn(Link, Duration) -> Attempt<T>,
     ) -> Result<T, CallError> {
-        self.at_primary(deadline, deadline, send).await.map_err(CallError::of_read)
+        self.at_primary(deadline, CallKind::Query, send).await.map_err(CallError::of_read)
     }
 
     /// Sends a change to the primary. It must carry a request id, or be harmless to repeat.
     pub(crate) async fn change<T>(&self, send: impl Fn(Link, Duration) -> Attempt<T>) -> Result<T, CallError> {
-        self.at_primary(self.options().deadline, RESEND_TIME, send).await.map_err(CallError::of_change)
+        self.at_primary(self.options().deadline, CallKind::Write(None), send).await.map_err(CallError::of_change)
     }
 }
 

@@ -1,5 +1,7 @@
 //! [`Client`] and its calls.
 
+pub(crate) mod background;
+mod builder;
 pub(crate) mod status;
 
 use std::sync::Arc;
@@ -13,7 +15,10 @@ use tonic::Request;
 use understudy_api::v1;
 use understudy_types::{Position, SessionToken, limits};
 
-use crate::error::ClientError;
+use self::background::Background;
+pub use self::builder::Builder;
+use crate::coordination::lease::Renewals;
+use crate::error::{ClientError, Error};
 use crate::kv::commit::{Commit, CommitOutcome};
 use crate::kv::contention::Contention;
 use crate::kv::keys::KeyInfo;
@@ -22,12 +27,13 @@ use crate::kv::scan::{Part, Scan, ScanStream};
 use crate::kv::session::Session;
 use crate::options::{EndpointError, Options, parse_endpoint};
 use crate::security::Security;
+use crate::streams::watch::Watches;
 use crate::transport::call::Attempt;
 use crate::transport::link::Link;
 use crate::transport::locate::{self, Locator};
 use crate::transport::nodes::Nodes;
 use crate::transport::pipeline::{commit_at, get_from};
-use crate::transport::route::{Failure, route};
+use crate::transport::route::{CallKind, Failure, route};
 use crate::transport::spread::{ReadTarget, Spread};
 
 /// Keeps the arithmetic with times in range: ten years.
@@ -43,7 +49,10 @@ pub struct Client {
 struct Inner {
     locator: Arc<Locator>,
     spread: Arc<Spread>,
-    contention: Contention,
+    contention: Arc<Contention>,
+    renewals: Renewals,
+    watches: Watches,
+    background: Background,
     task: JoinHandle<()>,
 }
 
@@ -123,14 +132,22 @@ impl Client {
         E: IntoIterator,
         E::Item: Into<String>,
     {
-        let endpoints: Vec<String> = endpoints.into_iter().map(Into::into).collect();
-        let options = Arc::new(Options { deadline: options.deadline.min(DEADLINE_MAX), ..options });
-        let locator = Arc::new(Locator::new(Nodes::new(endpoints, &options, security)?, &options));
-        let task = tokio::spawn(locate::run(Arc::clone(&locator)));
-        Ok(Self {
-            inner: Arc::new(Inner { contention: Contention::default(), locator, spread: Arc::default(), task }),
-            options,
-        })
+        Builder::new(endpoints, options, security)?.build()
+    }
+
+    fn start(builder: &Builder) -> Result<Self, ClientError> {
+        let options = Options { deadline: builder.options.deadline.min(DEADLINE_MAX), ..builder.options.clone() };
+        let locator = Arc::new(Locator::new(Nodes::new(builder)?, &options));
+        let inner = Inner {
+            task: tokio::spawn(locate::run(Arc::clone(&locator))),
+            locator,
+            spread: Arc::default(),
+            contention: Arc::default(),
+            renewals: Renewals::default(),
+            watches: Watches::default(),
+            background: Background::default(),
+        };
+        Ok(Self { inner: Arc::new(inner), options: Arc::new(options) })
     }
 
     /// Starts a session: its reads see its own commits, and never less than its earlier reads, whichever node answers.
@@ -168,7 +185,11 @@ impl Client {
         key: impl Into<Bytes>,
         options: ReadOptions,
     ) -> Result<(Read, Option<KeyInfo>), ClientError> {
-        let request = Arc::new(v1::GetRequest { key: key.into(), options: Some(options.to_wire()) });
+        Ok(self.read_key(key.into(), options).await?)
+    }
+
+    pub(crate) async fn read_key(&self, key: Bytes, options: ReadOptions) -> Result<(Read, Option<KeyInfo>), Error> {
+        let request = Arc::new(v1::GetRequest { key, options: Some(options.to_wire()) });
         limits::check_key(&request.key)?;
         self.read_within(self.options().deadline, options, move |link, left| get_from(link, request.clone(), left))
             .await
@@ -191,11 +212,15 @@ impl Client {
     /// # Errors
     /// As [`Client::get`]. Errors after the first entries are returned by [`ScanStream::next`].
     pub async fn scan(&self, scan: Scan) -> Result<ScanStream, ClientError> {
+        Ok(self.open_scan(scan).await?)
+    }
+
+    pub(crate) async fn open_scan(&self, scan: Scan) -> Result<ScanStream, Error> {
         let part = self.begin_scan(&scan).await?;
         Ok(ScanStream::new(self.clone(), scan, part))
     }
 
-    pub(crate) async fn begin_scan(&self, scan: &Scan) -> Result<Part, ClientError> {
+    pub(crate) async fn begin_scan(&self, scan: &Scan) -> Result<Part, Error> {
         let request = scan.to_wire();
         let send = move |link, left| Part::begin(link, request.clone(), left).boxed();
         self.read_within(self.options().deadline, scan.options, send).await
@@ -225,6 +250,18 @@ impl Client {
         Ok(CommitOutcome::from_wire(response, delivery.request_id))
     }
 
+    /// Waits for what this client has begun in the background: the revocations of leases and locks that were dropped, and the
+    /// confirmations of consumers. Call it before the program exits. A failure of that work ends the wait, too.
+    pub async fn flush(&self) {
+        self.inner.background.finish().await;
+    }
+
+    /// Ends the calls of this client and its clones, and refuses later ones. A write that was sent already ends as unknown. Leases
+    /// and locks expire.
+    pub fn close(&self) {
+        self.inner.locator.close();
+    }
+
     pub(crate) fn options(&self) -> &Options {
         &self.options
     }
@@ -235,8 +272,27 @@ impl Client {
         Self { inner: Arc::clone(&self.inner), options: Arc::new(options) }
     }
 
-    pub(crate) fn contention(&self) -> &Contention {
+    pub(crate) fn contention(&self) -> &Arc<Contention> {
         &self.inner.contention
+    }
+
+    pub(crate) fn renewals(&self) -> &Renewals {
+        &self.inner.renewals
+    }
+
+    pub(crate) fn watches(&self) -> &Watches {
+        &self.inner.watches
+    }
+
+    pub(crate) fn background(&self) -> &Background {
+        &self.inner.background
+    }
+
+    /// The error of a compound call whose time is over between the errors of its steps.
+    pub(crate) fn timed_out(&self, what: &str) -> Error {
+        let why =
+            self.inner.locator.why_no_primary().unwrap_or_else(|| "the cluster did not answer in time".to_owned());
+        Error::unavailable(format!("{what}: {why}"), None)
     }
 
     pub(crate) fn nodes(&self) -> &Nodes {
@@ -247,11 +303,11 @@ impl Client {
     pub(crate) async fn at_primary<T>(
         &self,
         deadline: Duration,
-        resend_time: Duration,
+        kind: CallKind,
         send: impl Fn(Link, Duration) -> Attempt<T>,
     ) -> Result<T, Failure> {
         let deadline = Instant::now() + deadline.min(DEADLINE_MAX);
-        route(&self.inner.locator, self.options.attempt_timeout, deadline, resend_time, send).await
+        route(&self.inner.locator, self.options.attempt_timeout, deadline, kind, send).await
     }
 
     /// Sends a read that only the primary answers.
@@ -259,7 +315,12 @@ impl Client {
         &self,
         send: impl Fn(Link, Duration) -> Attempt<T>,
     ) -> Result<T, ClientError> {
-        self.read_within(self.options().deadline, ReadOptions::linearizable(), send).await
+        Ok(self.ask_primary(send).await?)
+    }
+
+    /// Like [`Self::read_at_primary`], with the details of an error.
+    pub(crate) async fn ask_primary<T>(&self, send: impl Fn(Link, Duration) -> Attempt<T>) -> Result<T, Error> {
+        self.at_primary(self.options().deadline, CallKind::Query, send).await.map_err(Failure::into_error)
     }
 
     /// Sends a read to the nodes that `options` allow.
@@ -268,9 +329,9 @@ impl Client {
         deadline: Duration,
         options: ReadOptions,
         send: impl Fn(Link, Duration) -> Attempt<T>,
-    ) -> Result<T, ClientError> {
+    ) -> Result<T, Error> {
         if options.needs_primary() {
-            return self.at_primary(deadline, deadline, send).await.map_err(read_error);
+            return self.at_primary(deadline, CallKind::Read, send).await.map_err(Failure::into_error);
         }
         let send = move |address: &str, left| Ok(send(self.nodes().link(address)?, left));
         self.at_any_node(deadline, options.preference, ReadTarget::Data, send).await
@@ -283,7 +344,7 @@ impl Client {
         preference: ReadPreference,
         wanted: ReadTarget,
         send: impl Fn(&str, Duration) -> Result<Attempt<T>, EndpointError>,
-    ) -> Result<T, ClientError> {
+    ) -> Result<T, Error> {
         let options = Options { deadline: deadline.min(DEADLINE_MAX), ..self.options().clone() };
         self.inner.spread.read(&self.inner.locator, &options, preference, wanted, send).await
     }
@@ -311,11 +372,4 @@ pub(crate) fn with_timeout<T>(message: T, left: Duration) -> Request<T> {
     request.set_timeout(left);
     crate::transport::trace::inject(request.metadata_mut());
     request
-}
-
-fn read_error(failure: Failure) -> ClientError {
-    match failure.rejected {
-        Some(error) => ClientError::refused(error),
-        None => ClientError::Unavailable { why: failure.why },
-    }
 }

@@ -1,8 +1,16 @@
 //! The errors of the client.
 
+mod detailed;
+
 use understudy_api::error::{Reason, RpcError};
 use understudy_types::limits::LimitError;
 use understudy_types::{Position, RequestId};
+
+pub use self::detailed::{Error, ErrorKind};
+pub(crate) use self::detailed::{misuse, tls_mismatch, two_clusters};
+
+/// The `precondition` of a transaction that others have kept from its commit.
+const CONFLICT: &str = "CONFLICT";
 
 /// The refusals, besides a failed precondition, that depend on the data and not on the request alone.
 const REASONS_OF_DATA: [Reason; 7] = [
@@ -63,6 +71,16 @@ impl ClientError {
     pub fn reason(&self) -> Option<Reason> {
         let Self::Aborted { precondition, .. } = self else { return None };
         Some(Reason::from_name(precondition).unwrap_or(Reason::PreconditionFailed))
+    }
+
+    /// Whether [`crate::Client::transact`] has met conflicts until its deadline, so that the same call may succeed later. A
+    /// compare of [`crate::Transaction::require`] that does not hold is no conflict.
+    pub fn is_conflict(&self) -> bool {
+        matches!(self, Self::Aborted { precondition, .. } if precondition == CONFLICT)
+    }
+
+    pub(crate) fn conflict(message: String) -> Self {
+        Self::Aborted { key: String::new(), precondition: CONFLICT.to_owned(), found: "".into(), message }
     }
 
     /// The variants are released and cannot gain a field, so `precondition` carries the stable name of the reason.

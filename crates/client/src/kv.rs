@@ -8,6 +8,7 @@
 //! | `session` | reads that never return an older state |
 //! | `txn` | transactions that the server evaluates |
 //! | `transact`, `contention` | transactions that run the application's code, and their pauses after a conflict |
+//! | `write` | any write as a value that can be stored and sent again |
 //! | `two_phase` | prepared transactions |
 
 mod batch;
@@ -22,3 +23,4 @@ pub(crate) mod session;
 pub(crate) mod transact;
 pub(crate) mod two_phase;
 pub(crate) mod txn;
+pub(crate) mod write;

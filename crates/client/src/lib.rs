@@ -25,6 +25,9 @@
 //! - [`ClientError::Unknown`]: it may or may not take effect. This is never reported as one of the others. To find out,
 //!   send the same commit again with [`Commit::request_id`].
 //!
+//! The bindings for other languages use the calls of [`Session`] that return an [`Error`]. That type also has the reason and the
+//! metadata of the node, and a write in doubt that can be stored.
+//!
 //! | module | what it does |
 //! |---|---|
 //! | `client` | [`Client`] and its calls |
@@ -42,6 +45,7 @@ mod client;
 mod coordination;
 mod error;
 mod kv;
+mod moment;
 mod options;
 mod security;
 mod streams;
@@ -54,11 +58,11 @@ pub use admin::preferred::{StatusError, preferred_status};
 pub use admin::restart::{RestartError, Restarted, RollingRestart, Stopped};
 pub use admin::undo::UndoStream;
 pub use call_error::CallError;
-pub use client::{Client, NodeAnswer, Read, Versioned};
+pub use client::{Builder, Client, NodeAnswer, Read, Versioned};
 pub use coordination::election::{Election, Leader, LeaderStream, Leadership};
 pub use coordination::lease::{LeaseHandle, LeaseInfo, Revoked};
 pub use coordination::lock::Lock;
-pub use error::ClientError;
+pub use error::{ClientError, Error, ErrorKind};
 pub use kv::bulk::BulkAttempts;
 pub use kv::commit::{Commit, CommitOutcome};
 pub use kv::keys::{Item, KeyInfo, Keys};
@@ -66,15 +70,16 @@ pub use kv::read::{Consistency, ReadOptions, ReadPreference};
 pub use kv::scan::{Entry, Scan, ScanStream};
 pub use kv::series::Series;
 pub use kv::session::Session;
-pub use kv::transact::{TransactOptions, Transacted, Transaction};
+pub use kv::transact::{Run, Runs, TransactOptions, Transacted, Transaction};
 pub use kv::two_phase::{Finish, Prepared};
 pub use kv::txn::{
     Compare, Counted, DeleteRangeStep, DeleteStep, Deleted, IncrementStep, ManyValues, PutStep, RangeStep, Relation,
     Step, StepResult, Txn, TxnOutcome,
 };
+pub use kv::write::{InDoubt, Write};
 pub use options::{EndpointError, Options, parse_endpoint};
 pub use security::Security;
-pub use streams::slots::{ConsumeStream, Consumer};
+pub use streams::slots::{Confirmer, ConsumeStream, Consumer};
 pub use streams::watch::{Change, Watch, WatchEvent, WatchStream};
 pub use understudy_api::error::{Reason, RpcError};
 pub use understudy_api::v1;

@@ -1,14 +1,18 @@
 //! How a client protects its connections, and who it is.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
 
-use understudy_net::Dialer;
 use understudy_net::tls::{ClientTls, TlsFiles};
 use understudy_types::keyword::strip_prefix;
 use zeroize::Zeroizing;
 
 use crate::error::ClientError;
+
+/// A longer file is no password file, and a device may have no end.
+const PASSWORD_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// TLS and credentials for [`crate::Client::connect_with`]. The default is neither.
 ///
@@ -19,7 +23,7 @@ use crate::error::ClientError;
 /// let by_certificate = Security::new().ca("certs/ca.crt").certificate("certs/shop.crt", "certs/shop.key");
 /// ```
 ///
-/// Of [`Security::password`], [`Security::token`] and [`Security::user`], the last call counts.
+/// Of [`Security::password`], [`Security::password_file`], [`Security::token`] and [`Security::user`], the last call counts.
 #[derive(Clone, Default)]
 pub struct Security {
     is_tls: bool,
@@ -31,7 +35,7 @@ pub struct Security {
 
 #[derive(Clone)]
 pub(crate) enum Identity {
-    Password { user: String, password: Zeroizing<String> },
+    Password { user: String, password: Zeroizing<String>, file: Option<PathBuf> },
     Token(Zeroizing<String>),
     Claimed(String),
 }
@@ -64,7 +68,16 @@ impl Security {
     #[must_use]
     pub fn password(self, user: impl Into<String>, password: impl Into<String>) -> Self {
         let (user, password) = (user.into(), Zeroizing::new(password.into()));
-        Self { identity: Some(Identity::Password { user, password }), ..self }
+        Self { identity: Some(Identity::Password { user, password, file: None }), ..self }
+    }
+
+    /// Like [`Security::password`], with the password in a file of UTF-8. The client reads the file again when a node refuses the
+    /// password, so it follows a change.
+    #[must_use]
+    pub fn password_file(self, user: impl Into<String>, file: impl Into<PathBuf>) -> Self {
+        let identity =
+            Identity::Password { user: user.into(), password: Zeroizing::default(), file: Some(file.into()) };
+        Self { identity: Some(identity), ..self }
     }
 
     /// A token from [`crate::Client::login`] or `understudy login`. The client cannot renew it.
@@ -104,15 +117,34 @@ impl Security {
         self.is_tls
     }
 
-    /// With TLS, this reads the files of the CA, the certificate and the key.
-    pub(crate) fn dialer(&self) -> Result<Dialer, ClientError> {
-        if !self.is_tls {
-            return Ok(Dialer::default());
+    /// Reads the password file, and with TLS the files of the CA, the certificate and the key.
+    pub(crate) fn read_files(&mut self) -> Result<Option<ClientTls>, ClientError> {
+        if let Some(Identity::Password { password, file: Some(file), .. }) = &mut self.identity {
+            *password = read_password(file)?;
         }
+        if !self.is_tls {
+            return Ok(None);
+        }
+
         let (cert, key) = self.certificate.clone().unzip();
-        let tls = ClientTls::load(TlsFiles { cert, key, ca: self.ca.clone(), crl: None });
-        Ok(Dialer::default().with_client_tls(tls.map_err(ClientError::invalid)?))
+        ClientTls::load(TlsFiles { cert, key, ca: self.ca.clone(), crl: None }).map(Some).map_err(ClientError::invalid)
     }
+}
+
+/// Blanks belong to the password. A byte order mark and line ends do not.
+pub(crate) fn read_password(file: &Path) -> Result<Zeroizing<String>, ClientError> {
+    let mut bytes = Zeroizing::new(Vec::new());
+    let read = File::open(file).and_then(|opened| opened.take(PASSWORD_FILE_BYTES_MAX).read_to_end(&mut bytes));
+    read.map_err(|error| ClientError::invalid(format!("cannot read the password file {}: {error}", file.display())))?;
+
+    // UTF-16 without a byte order mark is valid UTF-8, with zeros.
+    let Some(text) = str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0')) else {
+        return Err(ClientError::invalid(format!(
+            "the password file {} is not UTF-8; save it as UTF-8",
+            file.display()
+        )));
+    };
+    Ok(Zeroizing::new(text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned()))
 }
 
 impl fmt::Debug for Security {
@@ -140,6 +172,22 @@ mod tests {
     fn debug_output_has_no_secret() {
         let text = format!("{:?} {:?}", Security::new().password("app", "hidden"), Security::new().token("hidden"));
         assert!(text.contains("app") && !text.contains("hidden"), "{text}");
+    }
+
+    #[test]
+    fn a_password_file_is_read_as_editors_save_it_or_names_its_encoding() {
+        let read = |bytes: &[u8]| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(file.path(), bytes).unwrap();
+            read_password(file.path())
+        };
+
+        for saved in [&b" a secret"[..], b" a secret\n", b"\xef\xbb\xbf a secret\r\n"] {
+            assert_eq!(read(saved).unwrap().as_str(), " a secret");
+        }
+        for saved in [&b"\xff\xfea\0"[..], b"a\0", b"Schl\xfcssel"] {
+            assert!(read(saved).unwrap_err().to_string().ends_with("save it as UTF-8"));
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //! | `probe` | tells a node that is down from one that works on a long call |
 //! | `reached` | the addresses at which members answer |
 //! | `route` | one call to the primary: attempts, races and backoff until the deadline |
+//! | `resend` | how long a write may be sent again |
 //! | `spread` | reads that standbys may answer, too |
 //! | `call` | one attempt, and the request id and the outcome of every write |
 //! | `last_byte` | tells a silent stream from one with a large message on its way |
@@ -29,6 +30,7 @@ pub(crate) mod nodes;
 pub(crate) mod pipeline;
 mod probe;
 mod reached;
+pub(crate) mod resend;
 pub(crate) mod route;
 pub(crate) mod spread;
 pub(crate) mod trace;

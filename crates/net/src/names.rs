@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -30,10 +30,27 @@ struct Host {
 
 type Lookup = Shared<BoxFuture<'static, Result<Vec<SocketAddr>, Arc<io::Error>>>>;
 
-static KNOWN: LazyLock<Mutex<HashMap<String, Host>>> = LazyLock::new(Mutex::default);
+/// The hosts of one process. After a fork, the child makes its own table, because no thread would end the parent's lookups there.
+struct Hosts {
+    process: u32,
+    by_name: Mutex<HashMap<String, Host>>,
+    of_child: OnceLock<Box<Hosts>>,
+}
+
+impl Hosts {
+    fn new() -> Self {
+        Self { process: std::process::id(), by_name: Mutex::default(), of_child: OnceLock::new() }
+    }
+}
+
+static KNOWN: LazyLock<Hosts> = LazyLock::new(Hosts::new);
 
 fn known() -> MutexGuard<'static, HashMap<String, Host>> {
-    KNOWN.lock()
+    let mut hosts: &Hosts = &KNOWN;
+    while hosts.process != std::process::id() {
+        hosts = hosts.of_child.get_or_init(|| Box::new(Hosts::new()));
+    }
+    hosts.by_name.lock()
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -10,12 +10,14 @@ use understudy_api::v1;
 use understudy_api::v1::cluster_client::ClusterClient;
 
 use super::{Client, NodeAnswer};
-use crate::error::ClientError;
+use crate::error::{ClientError, Error};
+use crate::kv::read::{ReadOptions, ReadPreference};
 use crate::options::EndpointError;
+use crate::transport::call::attempts;
 use crate::transport::classify::{denial, describe};
 use crate::transport::clusters::Clusters;
 use crate::transport::link::Link;
-use crate::transport::nodes::Nodes;
+use crate::transport::nodes::{Nodes, cluster};
 
 /// The answers of all nodes at one moment.
 #[derive(Default)]
@@ -74,6 +76,13 @@ impl Client {
     pub async fn status_and_refusal(&self) -> (Vec<NodeAnswer<v1::StatusResponse>>, Option<ClientError>) {
         let census = self.census().await;
         (census.answers, census.user_denied)
+    }
+
+    /// The status as the primary reports it, or as another node does while the primary fails. It is retried until the deadline.
+    pub async fn cluster_status(&self) -> Result<v1::StatusResponse, Error> {
+        let send = attempts(v1::StatusRequest {}, |link, request| async move { cluster(link).status(request).await });
+        let options = ReadOptions::eventual().preference(ReadPreference::Primary);
+        self.read_within(self.options().deadline, options, send).await
     }
 
     pub(crate) async fn census(&self) -> Census {

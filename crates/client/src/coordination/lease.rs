@@ -1,7 +1,7 @@
 //! Leases: keys that last as long as their client is alive. [`crate::PutStep::lease`] attaches a key to a lease.
 
 mod handle;
-mod moment;
+mod renewals;
 
 use std::time::Duration;
 
@@ -13,11 +13,12 @@ use understudy_types::limits::LEASE_TTL_MIN;
 use understudy_types::{LeaseId, Position, SessionToken};
 
 pub use self::handle::LeaseHandle;
-use self::moment::Moment;
+pub(crate) use self::renewals::Renewals;
 use crate::client::Client;
-use crate::error::ClientError;
+use crate::error::{ClientError, Error};
 use crate::kv::read::parse_token;
 use crate::kv::txn::check_ttl;
+use crate::moment::Moment;
 use crate::transport::call::{Delivery, attempts, position};
 use crate::transport::link::Link;
 use crate::transport::nodes::ANSWER_BYTES_MAX;
@@ -54,7 +55,7 @@ pub struct Revoked {
     pub token: Option<SessionToken>,
 }
 
-fn service(link: Link) -> LeasesClient<Link> {
+pub(crate) fn service(link: Link) -> LeasesClient<Link> {
     LeasesClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 
@@ -65,7 +66,7 @@ impl Client {
     /// # Errors
     /// Never [`ClientError::Unknown`]: a lease whose id nobody knows has no keys, and expires.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<LeaseId, ClientError> {
-        self.grant(LeaseId::default(), ttl).await
+        Ok(self.grant(LeaseId::default(), ttl).await?)
     }
 
     /// Like [`Client::grant_lease`], with an id other than 0 that the caller has chosen.
@@ -76,21 +77,18 @@ impl Client {
         if lease == LeaseId::default() {
             return Err(ClientError::invalid("the id of a lease is 0; choose another one"));
         }
-        self.grant(lease, ttl).await.map(drop)
+        Ok(self.grant(lease, ttl).await.map(drop)?)
     }
 
     /// The server chooses the id if `lease` is 0.
-    async fn grant(&self, lease: LeaseId, ttl: Duration) -> Result<LeaseId, ClientError> {
+    async fn grant(&self, lease: LeaseId, ttl: Duration) -> Result<LeaseId, Error> {
         check_ttl(ttl, LEASE_TTL_MIN)?;
         let delivery = Delivery::new();
         let ttl = Some(convert::duration_message(ttl));
         let request = v1::GrantLeaseRequest { request_id: delivery.id_to_wire(), ttl, lease: lease.get() };
         let send = attempts(request, |link, request| async move { service(link).grant(request).await });
-        match self.write(delivery, send).await {
-            Ok(response) => Ok(LeaseId::new(response.lease)),
-            Err(ClientError::Unknown { why, .. }) => Err(ClientError::Unavailable { why }),
-            Err(error) => Err(error),
-        }
+        let response = self.write(delivery, send).await.map_err(Error::without_doubt)?;
+        Ok(LeaseId::new(response.lease))
     }
 
     /// Lets the lease last for its ttl, counted from the beginning of this call at least. Returns the ttl.
@@ -103,7 +101,7 @@ impl Client {
     }
 
     /// Returns when the successful keep-alive was sent, and the ttl.
-    async fn renew(&self, lease: LeaseId) -> Result<(Moment, Duration), ClientError> {
+    async fn renew(&self, lease: LeaseId) -> Result<(Moment, Duration), Error> {
         let request = v1::KeepAliveRequest { lease: lease.get() };
         let send = attempts(request, |link, request| async move { service(link).keep_alive(request).await });
         let timed = move |link, left| {
@@ -112,7 +110,7 @@ impl Client {
                 .map_ok(move |answer| (sent, answer.ttl.and_then(convert::duration).unwrap_or_default()))
                 .boxed()
         };
-        self.read_at_primary(timed).await
+        self.ask_primary(timed).await
     }
 
     /// Ends the lease, and returns when its keys are deleted.

@@ -1,7 +1,7 @@
 //! Batches: many commits in one call. Each commit takes effect once or not at all, and has its own result.
 //!
 //! Commits that were not accepted, or whose outcome is unknown, are sent again in a smaller batch with the same request
-//! ids, until the deadline, but at most for [`RESEND_TIME`] after an unknown outcome. Commits that were made or finally
+//! ids, until the deadline, but at most for five minutes after an unknown outcome. Commits that were made or finally
 //! refused are not. A batch that is interrupted by a failover therefore has the same results as single commits.
 
 use std::sync::{Arc, OnceLock};
@@ -21,7 +21,8 @@ use crate::transport::call::Attempt;
 use crate::transport::classify::{Next, classify};
 use crate::transport::link::Link;
 use crate::transport::nodes::kv;
-use crate::transport::route::{Failure, RESEND_TIME};
+use crate::transport::resend::SentAt;
+use crate::transport::route::{CallKind, Failure};
 
 /// The pauses before unsettled commits are sent again.
 const BACKOFF: Backoff = Backoff::from_millis(10, 500).growing_by_half();
@@ -51,7 +52,8 @@ struct Open {
 impl Open {
     fn give_up(self, rejected: Option<RpcError>) -> (usize, Outcome) {
         let Self { index, request_id, maybe_applied, position, why, .. } = self;
-        (index, Err(commit_error(Failure { rejected, maybe_applied, why, position }, request_id)))
+        let failure = Failure { rejected, maybe_applied, why, position, ..Failure::default() };
+        (index, Err(commit_error(failure, request_id).into()))
     }
 
     /// Evaluates the result of an attempt.
@@ -97,7 +99,7 @@ impl Client {
     /// [`ClientError::Invalid`] when the batch exceeds a limit; nothing was sent then.
     pub async fn commit_batch(&self, commits: Vec<Commit>) -> Result<Vec<Outcome>, ClientError> {
         limits::check_batch(commits.iter().map(Commit::entries))?;
-        let mut deadline = Instant::now() + self.options().deadline;
+        let deadline = Instant::now() + self.options().deadline;
         let mut outcomes: Vec<Option<Outcome>> = commits.iter().map(|_| None).collect();
         let mut open = Vec::with_capacity(commits.len());
         for (index, commit) in commits.into_iter().enumerate() {
@@ -117,24 +119,23 @@ impl Client {
                 retry_after: Duration::ZERO,
             });
         }
-        if open.iter().any(|commit| commit.maybe_applied) {
-            // An earlier call may have made them.
-            deadline = deadline.min(Instant::now() + RESEND_TIME);
-        }
+        // An earlier call may have made them.
+        let mut in_doubt_since = open.iter().any(|commit| commit.maybe_applied).then(SentAt::now);
         let mut backoff = BACKOFF;
         while !open.is_empty() {
             let sent = Arc::new(OnceLock::new());
-            let (settled, again) = self.attempt(open, deadline, &sent).await;
+            let (settled, again) = self.attempt(open, deadline, in_doubt_since, &sent).await;
             for (index, outcome) in settled {
                 outcomes[index] = Some(outcome);
             }
             open = again;
-            if let Some(sent) = sent.get().filter(|_| open.iter().any(|commit| commit.maybe_applied)) {
-                deadline = deadline.min(*sent + RESEND_TIME);
+            if open.iter().any(|commit| commit.maybe_applied) {
+                in_doubt_since = in_doubt_since.or(sent.get().copied());
             }
+            let send_until = in_doubt_since.map_or(deadline, |sent_at| sent_at.resend_until().min(deadline));
 
             let pause = open.iter().map(|commit| commit.retry_after).fold(backoff.next_pause(), Duration::max);
-            if !open.is_empty() && Instant::now() + pause >= deadline {
+            if !open.is_empty() && Instant::now() + pause >= send_until {
                 for (index, outcome) in open.drain(..).map(|commit| commit.give_up(None)) {
                     outcomes[index] = Some(outcome);
                 }
@@ -150,7 +151,8 @@ impl Client {
         &self,
         open: Vec<Open>,
         deadline: Instant,
-        sent: &Arc<OnceLock<Instant>>,
+        in_doubt_since: Option<SentAt>,
+        sent: &Arc<OnceLock<SentAt>>,
     ) -> (Vec<(usize, Outcome)>, Vec<Open>) {
         let request = v1::CommitBatchRequest { commits: open.iter().map(|commit| commit.request.clone()).collect() };
         let left = deadline.saturating_duration_since(Instant::now());
@@ -158,10 +160,10 @@ impl Client {
         let mut again = Vec::new();
         let sent = Arc::clone(sent);
         let send = move |link: Link, left: Duration| {
-            sent.get_or_init(Instant::now);
+            sent.get_or_init(SentAt::now);
             batch_at(link, request.clone(), left)
         };
-        match self.at_primary(left, RESEND_TIME, send).await {
+        match self.at_primary(left, CallKind::Write(in_doubt_since), send).await {
             Ok(response) => {
                 let mut results = response.results.into_iter();
                 for commit in open {

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::kv::txn::{Txn, TxnOutcome};
-use crate::transport::route::RESEND_TIME;
+use crate::transport::resend::SentAt;
 
 /// A primary that serves only others for so long refuses this commit for another reason than its turn.
 const REPEAT_TIME_MAX: Duration = Duration::from_secs(30 * 60);
@@ -17,7 +17,9 @@ const REPEAT_TIME_MAX: Duration = Duration::from_secs(30 * 60);
 /// Decides whether one commit of a batch job is sent again. [`Client::bulk_txn`] shows its use.
 pub struct BulkAttempts<'a> {
     client: &'a Client,
-    last_began: Instant,
+    last_began: SentAt,
+    /// The first attempt whose outcome is unknown.
+    in_doubt_since: Option<SentAt>,
     repeat_until: Instant,
     /// What the primary had applied in the middle of the last attempt; `None` if that ended earlier, or no primary answered.
     applied_halfway: Option<u64>,
@@ -25,13 +27,13 @@ pub struct BulkAttempts<'a> {
 
 impl<'a> BulkAttempts<'a> {
     pub fn new(client: &'a Client) -> Self {
-        let now = Instant::now();
-        Self { client, last_began: now, repeat_until: now + REPEAT_TIME_MAX, applied_halfway: None }
+        let repeat_until = Instant::now() + REPEAT_TIME_MAX;
+        Self { client, last_began: SentAt::now(), in_doubt_since: None, repeat_until, applied_halfway: None }
     }
 
     /// Awaits a call that has the deadline of the client.
     pub async fn attempt<T>(&mut self, call: impl Future<Output = T>) -> T {
-        self.last_began = Instant::now();
+        self.last_began = SentAt::now();
         self.applied_halfway = None;
 
         let look_halfway = async {
@@ -50,13 +52,15 @@ impl<'a> BulkAttempts<'a> {
     /// [`ClientError::Unknown`], the next attempt must have the request id of that error.
     pub async fn may_repeat(&mut self, error: &ClientError) -> bool {
         if matches!(error, ClientError::Unknown { .. }) {
-            self.repeat_until = self.repeat_until.min(self.last_began + RESEND_TIME);
+            self.in_doubt_since.get_or_insert(self.last_began);
         } else if !matches!(error, ClientError::Unavailable { .. }) {
             return false;
         }
 
         let Some(halfway) = self.applied_halfway else { return false };
-        applied_at_primary(self.client).await > Some(halfway) && Instant::now() < self.repeat_until
+        applied_at_primary(self.client).await > Some(halfway)
+            && Instant::now() < self.repeat_until
+            && !self.in_doubt_since.is_some_and(SentAt::is_too_old)
     }
 }
 

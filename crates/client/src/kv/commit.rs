@@ -8,7 +8,7 @@ use understudy_api::error::Reason;
 use understudy_api::v1::{self, operation, precondition};
 use understudy_types::{DurabilityLevel, NodeId, Position, RequestId, SessionToken, limits};
 
-use crate::error::ClientError;
+use crate::error::{ClientError, Error};
 use crate::kv::read::parse_token;
 use crate::transport::call::Delivery;
 use crate::transport::route::Failure;
@@ -172,22 +172,20 @@ impl CommitOutcome {
 /// Converts the failure of a commit. A refusal is final only if no other attempt of the same commit may have taken
 /// effect; otherwise the outcome is unknown. The exception is a request id that belongs to another commit: then no
 /// attempt ever takes effect.
-pub(crate) fn commit_error(failure: Failure, request_id: RequestId) -> ClientError {
-    let Failure { rejected, maybe_applied, why, position } = failure;
+pub(crate) fn commit_error(failure: Failure, request_id: RequestId) -> Error {
+    let Failure { rejected, why, position, .. } = &failure;
     let is_final = rejected.as_ref().is_some_and(|error| error.reason == Reason::RequestIdReused);
-    if maybe_applied && !is_final {
-        // A refusal concerns the last attempt only.
-        let is_refused = rejected.is_some_and(|error| !error.reason.may_have_taken_effect());
-        let why = match is_refused {
-            true => format!("an earlier attempt may have succeeded, the last one was refused: {why}"),
-            false => why,
-        };
-        return ClientError::Unknown { request_id, position, why };
+    if !failure.maybe_applied || is_final {
+        return failure.into_error();
     }
-    match rejected {
-        None => ClientError::Unavailable { why },
-        Some(error) => ClientError::refused(error),
-    }
+
+    // A refusal concerns the last attempt only.
+    let is_refused = rejected.as_ref().is_some_and(|error| !error.reason.may_have_taken_effect());
+    let why = match is_refused {
+        true => format!("an earlier attempt may have succeeded, the last one was refused: {why}"),
+        false => why.clone(),
+    };
+    Error::unknown(ClientError::Unknown { request_id, position: *position, why }, failure.into_error())
 }
 
 #[cfg(test)]
@@ -235,8 +233,8 @@ mod tests {
     #[test]
     fn a_refusal_is_unknown_if_an_earlier_attempt_may_have_taken_effect() {
         let rejected = Some(RpcError::precondition_failed(b"k", "no value", "a value"));
-        let failure =
-            |maybe_applied| Failure { rejected: rejected.clone(), maybe_applied, why: "it".to_owned(), position: None };
+        let failure = |maybe_applied| Failure { rejected: rejected.clone(), maybe_applied, ..Failure::default() };
+        let commit_error = |failure, id| ClientError::from(commit_error(failure, id));
         let id = Commit::new().id();
         assert!(matches!(commit_error(failure(false), id), ClientError::Aborted { .. }));
         assert!(matches!(commit_error(failure(true), id), ClientError::Unknown { .. }));

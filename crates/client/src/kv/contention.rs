@@ -4,6 +4,7 @@
 //! first, and none waits for all later ones.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -20,22 +21,22 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 pub(crate) struct Contention(Mutex<BTreeSet<u64>>);
 
 /// Dropping it leaves the line.
-pub(crate) struct Place<'a> {
-    line: &'a Contention,
+pub(crate) struct Place {
+    line: Arc<Contention>,
     ticket: u64,
     losses_as_first: u32,
 }
 
 impl Contention {
-    pub(crate) fn join(&self) -> Place<'_> {
+    pub(crate) fn join(self: &Arc<Self>) -> Place {
         let mut tickets = self.0.lock();
         let ticket = tickets.last().map_or(0, |last| last + 1);
         tickets.insert(ticket);
-        Place { line: self, ticket, losses_as_first: 0 }
+        Place { line: Arc::clone(self), ticket, losses_as_first: 0 }
     }
 }
 
-impl Place<'_> {
+impl Place {
     pub(crate) fn pause(&mut self, run_time: Duration) -> Duration {
         let ahead = u32::try_from(self.line.0.lock().range(..self.ticket).count()).unwrap_or(u32::MAX);
         let half = run_time.saturating_mul(ahead).min(PAUSE_MAX) / 2;
@@ -45,7 +46,7 @@ impl Place<'_> {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Place {
     fn drop(&mut self) {
         self.line.0.lock().remove(&self.ticket);
     }
@@ -58,7 +59,7 @@ mod tests {
     #[test]
     fn the_oldest_loser_pauses_least() {
         let run_time = Duration::from_millis(10);
-        let contention = Contention::default();
+        let contention = Arc::<Contention>::default();
         let mut places = Vec::from_iter((0..64).map(|_| contention.join()));
         assert!(places[0].pause(run_time) <= JITTER_MIN);
         assert!(places[1].pause(run_time) > JITTER_MIN);
@@ -70,7 +71,7 @@ mod tests {
     #[test]
     fn a_loser_against_other_clients_backs_off_within_a_limit() {
         let run_time = Duration::from_millis(10);
-        let contention = Contention::default();
+        let contention = Arc::<Contention>::default();
         let mut place = contention.join();
         let longest = (0..100).map(|_| place.pause(run_time)).max().unwrap();
         assert!(longest > run_time && longest <= run_time * LOSSES_MAX);

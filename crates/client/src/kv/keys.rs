@@ -37,6 +37,13 @@ impl Keys {
         }
     }
 
+    /// The lowest key that the selection can have.
+    pub(crate) fn first_key(&self) -> Self {
+        let mut start = self.to_scan().start;
+        start.truncate(KEY_BYTES_MAX);
+        Self::key(if start.is_empty() { Bytes::from_static(b"\0") } else { start })
+    }
+
     /// The keys of this selection from `start` on. `start` must be one of them.
     pub(crate) fn starting_at(&self, start: Bytes) -> Self {
         match &self.0 {
@@ -51,6 +58,13 @@ impl Keys {
 impl From<Scan> for Keys {
     fn from(scan: Scan) -> Self {
         Self::range(scan.start, scan.end)
+    }
+}
+
+/// A message without keys becomes the empty key, which every call refuses.
+impl From<v1::Keys> for Keys {
+    fn from(message: v1::Keys) -> Self {
+        message.keys.map_or_else(|| Self::key(""), Self)
     }
 }
 

@@ -23,6 +23,7 @@ pub enum Consistency {
 /// Which nodes answer a read that is not linearizable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReadPreference {
+    /// The primary, or a streaming standby while the primary fails or is silent.
     Primary,
     /// The primary and all streaming standbys, in turn.
     #[default]
@@ -41,6 +42,8 @@ pub struct ReadOptions {
     pub(crate) token: Option<SessionToken>,
     pub(crate) max_staleness: Option<Duration>,
     pub(crate) preference: ReadPreference,
+    /// No standby is asked, whatever the consistency is.
+    pub(crate) is_pinned: bool,
 }
 
 impl ReadOptions {
@@ -85,7 +88,7 @@ impl ReadOptions {
     }
 
     pub(crate) fn needs_primary(&self) -> bool {
-        self.consistency == Consistency::Linearizable || self.preference == ReadPreference::Primary
+        self.consistency == Consistency::Linearizable || self.is_pinned
     }
 
     pub(crate) fn to_wire(self) -> v1::ReadOptions {

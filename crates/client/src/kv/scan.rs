@@ -15,7 +15,7 @@ use understudy_api::v1;
 use understudy_types::{Position, SessionToken};
 
 use crate::client::{Client, with_timeout};
-use crate::error::ClientError;
+use crate::error::{ClientError, Error};
 use crate::kv::keys::{Item, after_prefix};
 use crate::kv::read::{ReadOptions, ReadPreference, parse_token};
 use crate::transport::call::position;
@@ -196,7 +196,9 @@ pub struct ScanStream {
     /// Since when nodes have failed without sending a new entry.
     failing_since: Option<Instant>,
     /// The request for `rest` after `part` has failed. It is a task, so that it outlasts a dropped call, but not the scan.
-    resuming: JoinSet<Result<Part, ClientError>>,
+    resuming: JoinSet<Result<Part, Error>>,
+    /// No node has continued the scan after the last failure.
+    is_broken: bool,
     ended: bool,
 }
 
@@ -213,6 +215,7 @@ impl ScanStream {
             repeats_first: false,
             failing_since: None,
             resuming: JoinSet::new(),
+            is_broken: false,
             ended: false,
         };
         stream.accept(first, 0);
@@ -243,22 +246,52 @@ impl ScanStream {
         loop {
             if let Some(entry) = self.entries.next() {
                 self.ended |= entry.is_err();
-                return Some(entry.map(Item::from_wire).map_err(|error| ended_early(&error.to_string())));
+                return Some(entry.map(Item::from_wire).map_err(|error| ended_early(&error.to_string()).into()));
             }
             if self.ended {
                 return None;
             }
             if let Err(error) = self.advance().await {
                 self.ended = true;
-                return Some(Err(error));
+                return Some(Err(error.into()));
             }
         }
     }
 
+    /// The items that have arrived together: at least one, or none after the last. Unlike [`ScanStream::next`], the next call after
+    /// an error tries to continue the scan. Cancelling the call skips no item.
+    pub async fn next_page(&mut self) -> Result<Vec<Item>, Error> {
+        loop {
+            let page = self.take_page()?;
+            if !page.is_empty() || self.ended {
+                return Ok(page);
+            }
+            self.advance().await?;
+        }
+    }
+
+    /// Like [`ScanStream::next_page`], but does not wait, so the page may be empty before the end.
+    pub fn take_page(&mut self) -> Result<Vec<Item>, Error> {
+        let page: Result<Vec<Item>, _> = self.entries.by_ref().map(|entry| entry.map(Item::from_wire)).collect();
+        self.ended |= page.is_err();
+        page.map_err(|error| ended_early(&error.to_string()))
+    }
+
+    /// Whether no further page follows those that have arrived.
+    pub fn has_all_pages(&self) -> bool {
+        self.ended || self.part.stream.is_none()
+    }
+
     /// Waits for the next message, or for the node that continues the scan.
-    async fn advance(&mut self) -> Result<(), ClientError> {
+    async fn advance(&mut self) -> Result<(), Error> {
+        if self.is_broken && self.resuming.is_empty() {
+            self.failing_since = None;
+            self.request_rest(self.client.options().deadline);
+        }
+
         if let Some(resumed) = self.resuming.join_next().await {
             self.part = resumed.map_err(|error| ended_early(&error.to_string()))??;
+            self.is_broken = false;
             // The last received key comes again: the next possible key, one byte longer, may exceed the limit of keys.
             let first = std::mem::take(&mut self.part.first);
             self.accept(first, usize::from(self.repeats_first));
@@ -295,13 +328,14 @@ impl ScanStream {
     }
 
     /// Requests the rest from another node, or from the same one once it answers again.
-    fn resume(&mut self, status: &Status) -> Result<(), ClientError> {
+    fn resume(&mut self, status: &Status) -> Result<(), Error> {
+        self.is_broken = true;
         let failed = classify(status);
         // If the token has ended during the scan, the next request logs in again.
         if let Next::Reject(error) = failed.next
             && error.reason != Reason::Unauthenticated
         {
-            return Err(ClientError::refused(error));
+            return Err(Error::refused(error));
         }
 
         let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
@@ -311,6 +345,11 @@ impl ScanStream {
         }
 
         tracing::debug!(why = failed.why, "continuing a scan at another node");
+        self.request_rest(left);
+        Ok(())
+    }
+
+    fn request_rest(&mut self, left: Duration) {
         let mut rest = self.rest.clone();
         if self.repeats_first && rest.limit > 0 {
             rest.limit = rest.limit.saturating_add(1);
@@ -321,7 +360,6 @@ impl ScanStream {
             client.begin_scan(&rest).await
         };
         self.resuming.spawn(request.in_current_span());
-        Ok(())
     }
 
     /// Converts the scan into a stream of [`futures`].
@@ -330,8 +368,8 @@ impl ScanStream {
     }
 }
 
-fn ended_early(why: &str) -> ClientError {
-    ClientError::Unavailable { why: format!("the scan ended early: {why}") }
+fn ended_early(why: &str) -> Error {
+    Error::unavailable(format!("the scan ended early: {why}"), None)
 }
 
 fn idle() -> Status {

@@ -7,19 +7,23 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use understudy_api::error::Reason;
+use understudy_api::v1;
 use understudy_types::{SessionToken, TimelineId};
 
 use crate::client::{Client, Read};
-use crate::error::ClientError;
+use crate::error::{ClientError, Error, misuse};
 use crate::kv::commit::{Commit, CommitOutcome};
 use crate::kv::keys::{KeyInfo, Keys};
-use crate::kv::read::{ReadOptions, ReadPreference};
+use crate::kv::read::{Consistency, ReadOptions, ReadPreference, parse_token};
 use crate::kv::scan::{Scan, ScanStream};
 use crate::kv::transact::{TransactOptions, Transaction};
 use crate::kv::txn::{Counted, ManyValues, Txn, TxnOutcome};
+use crate::kv::write::{InDoubt, Write};
 
 /// The number of timelines for which tokens are kept. A session that only writes, through more failovers than this,
 /// forgets the oldest token.
@@ -42,6 +46,7 @@ const TIMELINES_MAX: usize = 64;
 pub struct Session {
     client: Client,
     preference: ReadPreference,
+    resets_itself: bool,
     tokens: Arc<Mutex<Tokens>>,
 }
 
@@ -82,7 +87,7 @@ impl Tokens {
 
 impl Session {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, preference: ReadPreference::default(), tokens: Arc::default() }
+        Self { client, preference: ReadPreference::default(), resets_itself: false, tokens: Arc::default() }
     }
 
     /// Continues a session from its token, for example in another process.
@@ -97,6 +102,22 @@ impl Session {
     pub fn preference(mut self, preference: ReadPreference) -> Self {
         self.preference = preference;
         self
+    }
+
+    /// A read that reports a lost position, or a token of another cluster, does so once. No [`Session::reset`] is needed.
+    #[must_use]
+    pub fn automatic_reset(self) -> Self {
+        Self { resets_itself: true, ..self }
+    }
+
+    /// The same session with another [`crate::Options::deadline`].
+    #[must_use]
+    pub fn with_deadline(&self, deadline: Duration) -> Self {
+        Self { client: self.client.with_deadline(deadline), ..self.clone() }
+    }
+
+    pub fn client(&self) -> &Client {
+        &self.client
     }
 
     /// The token of the latest position that the session has read or written; `None` before its first call. After a
@@ -120,37 +141,62 @@ impl Session {
 
     /// Like [`Session::get`]; see [`Client::read_with_info`].
     pub async fn get_with_info(&self, key: impl Into<Bytes>) -> Result<(Read, Option<KeyInfo>), ClientError> {
-        let key = key.into();
-        self.read(|options| self.client.read_with_info(key.clone(), options), |(read, _)| read.token).await
+        Ok(self.get_with(key.into(), self.read_options()).await?)
     }
 
     /// As [`Client::get_many`]. The read sees at least what the session has already read or written.
     pub async fn get_many(&self, keys: impl IntoIterator<Item: Into<Bytes>>) -> Result<ManyValues, ClientError> {
-        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
-        self.read(|options| self.client.get_many(keys.clone(), options), |read| read.token).await
+        Ok(self.get_many_with(keys.into_iter().map(Into::into).collect(), self.read_options()).await?)
     }
 
     /// Reads a range of keys. The read sees at least what the session has already read or written.
     pub async fn scan(&self, scan: Scan) -> Result<ScanStream, ClientError> {
-        self.read(|options| self.client.scan(scan.clone().read(options)), ScanStream::token).await
+        Ok(self.scan_with(scan, self.read_options()).await?)
     }
 
     /// Counts keys. The read sees at least what the session has already read or written.
     pub async fn count(&self, keys: impl Into<Keys>) -> Result<Counted, ClientError> {
-        let keys = keys.into();
-        self.read(|options| self.client.count(keys.clone(), options), |counted| counted.token).await
+        Ok(self.count_with(keys.into(), self.read_options()).await?)
     }
 
-    /// Repeats `read` until its answer has reached every token of the session.
-    async fn read<T, F: Future<Output = Result<T, ClientError>>>(
+    /// Reads one key as `options` say. [`ReadOptions::session`] without a token stands for the tokens of this session. Later
+    /// reads of the session see at least as much, whatever the options are.
+    pub async fn get_with(&self, key: Bytes, options: ReadOptions) -> Result<(Read, Option<KeyInfo>), Error> {
+        self.read(options, |options| self.client.read_key(key.clone(), options), |(read, _)| read.token).await
+    }
+
+    /// See [`Session::get_with`].
+    pub async fn get_many_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Result<ManyValues, Error> {
+        self.read(options, |options| self.client.read_keys(keys.clone(), options), |read| read.token).await
+    }
+
+    /// See [`Session::get_with`]. The read options of `scan` have no effect.
+    pub async fn scan_with(&self, scan: Scan, options: ReadOptions) -> Result<ScanStream, Error> {
+        self.read(options, |options| self.client.open_scan(scan.clone().read(options)), ScanStream::token).await
+    }
+
+    /// See [`Session::get_with`].
+    pub async fn count_with(&self, keys: Keys, options: ReadOptions) -> Result<Counted, Error> {
+        self.read(options, |options| self.client.count_keys(keys.clone(), options), |counted| counted.token).await
+    }
+
+    fn read_options(&self) -> ReadOptions {
+        ReadOptions::session(None).preference(self.preference)
+    }
+
+    /// Repeats a read of the session until its answer has reached every token. Any other read is made once.
+    async fn read<T, F: Future<Output = Result<T, Error>>>(
         &self,
+        options: ReadOptions,
         read: impl Fn(ReadOptions) -> F,
         token_of: fn(&T) -> Option<SessionToken>,
-    ) -> Result<T, ClientError> {
-        let goal = self.token();
+    ) -> Result<T, Error> {
+        let has_own_tokens = options.consistency == Consistency::Session && options.token.is_none();
+        let goal = self.token().filter(|_| has_own_tokens);
         loop {
-            let asked = self.tokens.lock().oldest();
-            let answer = read(ReadOptions::session(asked).preference(self.preference)).await?;
+            let asked = if has_own_tokens { self.tokens.lock().oldest() } else { None };
+            let options = ReadOptions { token: options.token.or(asked), ..options };
+            let answer = read(options).await.inspect_err(|error| self.forget_if_lost(asked, error))?;
             self.tokens.lock().on_answer(asked, token_of(&answer));
             if covers(asked, token_of(&answer), goal) {
                 return Ok(answer);
@@ -158,10 +204,40 @@ impl Session {
         }
     }
 
-    fn note(&self, token: Option<SessionToken>) {
+    /// See [`Session::automatic_reset`]. Tokens of later timelines survive the loss of `asked`.
+    fn forget_if_lost(&self, asked: Option<SessionToken>, error: &Error) {
+        let Some(asked) = asked.filter(|_| self.resets_itself) else { return };
+        let tokens = &mut self.tokens.lock().by_timeline;
+        if error.reason() == Some(Reason::PositionAbandoned) {
+            tokens.retain(|_, kept| kept.position.timeline != asked.position.timeline);
+        } else if error.reason() == Some(Reason::WrongCluster) {
+            tokens.retain(|_, kept| kept.system_id != asked.system_id);
+        }
+    }
+
+    pub(crate) fn note(&self, token: Option<SessionToken>) {
         if let Some(token) = token {
             self.tokens.lock().add(token);
         }
+    }
+
+    /// Makes a write as [`Client::commit`] does. The answer has the form of that of a transaction, whatever the write is.
+    pub async fn send(&self, write: Write) -> Result<v1::TxnResponse, Error> {
+        self.client.send(write).await.inspect(|response| self.note(parse_token(&response.token)))
+    }
+
+    /// Sends a write again under its request id, so that it has taken effect once if this call succeeds.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::Usage`] if the write is older than `age_max`. The call may repeat it for five minutes, so keep `age_max`
+    /// that much below the cluster's `request_id_retention`.
+    pub async fn resolve(&self, in_doubt: &InDoubt, age_max: Duration) -> Result<v1::TxnResponse, Error> {
+        let age = in_doubt.sent_at.elapsed().unwrap_or_default();
+        if age > age_max {
+            let problem = format!("the request is {} s old, so its id may be forgotten", age.as_secs());
+            return Err(misuse(format!("{problem}; read the keys, or allow a greater age")).into());
+        }
+        self.send(in_doubt.write.repeated()).await.map_err(|error| error.with_doubt(|| in_doubt.clone()))
     }
 
     /// As [`Client::commit`]. Later reads of the session see the commit, whatever its level.
@@ -174,7 +250,10 @@ impl Session {
     pub async fn txn(&self, txn: Txn) -> Result<TxnOutcome, ClientError> {
         match txn.can_write() {
             true => self.client.txn(txn).await.inspect(|outcome| self.note(outcome.token)),
-            false => self.read(|options| self.client.txn(txn.clone().read(options)), |outcome| outcome.token).await,
+            false => {
+                let read = |options| self.client.run_txn(txn.clone().read(options));
+                Ok(self.read(self.read_options(), read, |outcome| outcome.token).await?)
+            }
         }
     }
 
@@ -183,9 +262,7 @@ impl Session {
         &self,
         body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     ) -> Result<T, E> {
-        let done = self.client.transact_with(TransactOptions::seeing(self.token()), body).await?;
-        self.note(done.token);
-        Ok(done.value)
+        Ok(self.runs(TransactOptions::seeing(self.token())).drive(body).await?.value)
     }
 
     /// As [`Client::put`].

@@ -1,24 +1,21 @@
 //! Optimistic transactions: the application's code reads at one position, and its writes are committed only if nothing
 //! that it read has changed.
-//!
-//! A key is unchanged if it has the version that was read. A range is unchanged if none of its keys was written after the
-//! position, and it has as many keys as were read. A scan with a limit depends only on the part of its range that it
-//! returned.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod run;
+mod runs;
+
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
-use understudy_api::error::Reason;
 use understudy_types::{DurabilityLevel, LeaseId, Position, SessionToken};
 
-use crate::client::{Client, Versioned};
+pub use self::run::Run;
+pub use self::runs::Runs;
+use crate::client::Client;
 use crate::error::ClientError;
-use crate::kv::keys::{KeyInfo, Keys, after_key};
-use crate::kv::read::{ReadOptions, ReadPreference};
+use crate::kv::keys::{KeyInfo, Keys};
 use crate::kv::scan::Scan;
-use crate::kv::txn::{Compare, IncrementStep, PutStep, Relation, Step, StepResult, Txn, gets_of};
+use crate::kv::txn::{Compare, IncrementStep, PutStep, Step};
 
 /// The options of [`Client::transact_with`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -26,6 +23,8 @@ use crate::kv::txn::{Compare, IncrementStep, PutStep, Relation, Step, StepResult
 pub struct TransactOptions {
     level: Option<DurabilityLevel>,
     deadline: Option<Duration>,
+    /// See [`TransactOptions::total_time`].
+    is_total: bool,
     resolve_for: Option<Duration>,
     /// The first read sees at least this.
     token: Option<SessionToken>,
@@ -40,7 +39,7 @@ impl TransactOptions {
         Self::default()
     }
 
-    /// As [`Txn::level`].
+    /// As [`crate::Txn::level`].
     pub fn level(self, level: DurabilityLevel) -> Self {
         Self { level: Some(level), ..self }
     }
@@ -48,11 +47,17 @@ impl TransactOptions {
     /// The time after which a conflict is no longer retried, and the deadline of each commit. The default is
     /// [`crate::Options::deadline`].
     pub fn deadline(self, deadline: Duration) -> Self {
-        Self { deadline: Some(deadline), ..self }
+        Self { deadline: Some(deadline), is_total: false, ..self }
+    }
+
+    /// Like [`TransactOptions::deadline`], but all reads and commits share this time. The time between them belongs to the closure,
+    /// and counts only against the retries of conflicts.
+    pub fn total_time(self, time: Duration) -> Self {
+        Self { deadline: Some(time), is_total: true, ..self }
     }
 
     /// If the outcome of a commit is unknown at its deadline, goes on asking for this time, so that the result of the
-    /// closure is not lost. The client repeats a commit for five minutes at most.
+    /// closure is not lost. It asks for five minutes at most, and not at all if the commit is older than that.
     pub fn resolve_for(self, time: Duration) -> Self {
         Self { resolve_for: Some(time), ..self }
     }
@@ -73,49 +78,12 @@ pub struct Transacted<T> {
 
 /// One run of the closure of [`Client::transact`]. Reads see one position, and the writes of this run. Writes stay in
 /// the client until the closure returns.
-pub struct Transaction {
-    client: Client,
-    /// Set by the first read.
-    position: Option<Position>,
-    token: Option<SessionToken>,
-    keys_read: BTreeMap<Bytes, (Option<Versioned>, Option<KeyInfo>)>,
-    /// Each range with the number of keys that it had.
-    ranges_read: Vec<(Keys, u64)>,
-    /// The new value of each key; `None` for a deleted one.
-    written: BTreeMap<Bytes, Option<Bytes>>,
-    /// Only the commit knows their values.
-    incremented: BTreeSet<Bytes>,
-    deleted_ranges: Vec<Scan>,
-    /// The deletions of ranges, each after the earlier writes to its keys. They run before `steps`.
-    first_steps: Vec<Step>,
-    steps: BTreeMap<Bytes, Vec<Step>>,
-    required: Vec<Compare>,
-}
+pub struct Transaction(Run);
 
 impl Transaction {
-    fn new(client: Client, token: Option<SessionToken>) -> Self {
-        Self {
-            client,
-            position: None,
-            token,
-            keys_read: BTreeMap::new(),
-            ranges_read: Vec::new(),
-            written: BTreeMap::new(),
-            incremented: BTreeSet::new(),
-            deleted_ranges: Vec::new(),
-            first_steps: Vec::new(),
-            steps: BTreeMap::new(),
-            required: Vec::new(),
-        }
-    }
-
     /// The value of `key`; `None` if it does not exist.
     pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
-        let key = key.into();
-        if let Some(value) = self.own_value(&key)? {
-            return Ok(value);
-        }
-        Ok(self.read(key).await?.0.map(|found| found.value))
+        Ok(self.0.get(key.into()).await?)
     }
 
     /// Like [`Transaction::get`] for each key, in one call.
@@ -123,89 +91,20 @@ impl Transaction {
         &mut self,
         keys: impl IntoIterator<Item: Into<Bytes>>,
     ) -> Result<Vec<Option<Bytes>>, ClientError> {
-        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
-        let mut unread = Vec::new();
-        for key in &keys {
-            if self.own_value(key)?.is_none() && !self.keys_read.contains_key(key) {
-                unread.push(key.clone());
-            }
-        }
-
-        if !unread.is_empty() {
-            let outcome = self.client.txn(gets_of(unread.clone()).read(self.read_options())).await?;
-            self.position = self.position.or(Some(outcome.position));
-            self.token = outcome.token;
-            for (key, result) in unread.into_iter().zip(&outcome.results) {
-                let item = result.items().first();
-                let found = item.map(|item| Versioned { value: item.value.clone(), version: item.version });
-                self.keys_read.insert(key, (found, item.and_then(|item| item.info)));
-            }
-        }
-
-        let mut values = Vec::with_capacity(keys.len());
-        for key in keys {
-            values.push(self.get(key).await?);
-        }
-        Ok(values)
-    }
-
-    /// What this run has made of `key`; `None` if it has not written it.
-    fn own_value(&self, key: &Bytes) -> Result<Option<Option<Bytes>>, ClientError> {
-        if self.incremented.contains(key) {
-            return Err(unknown_until_commit("a key that it has incremented"));
-        }
-        let is_deleted = || self.deleted_ranges.iter().any(|range| range.contains(key));
-        Ok(self.written.get(key).cloned().or_else(|| is_deleted().then_some(None)))
+        let keys = keys.into_iter().map(Into::into).collect();
+        Ok(self.0.get_many(keys).await?)
     }
 
     /// The TTL, the lease and the counts that `key` has before the writes of this run; `None` if it does not exist then.
     pub async fn stored_info(&mut self, key: impl Into<Bytes>) -> Result<Option<KeyInfo>, ClientError> {
-        Ok(self.read(key.into()).await?.1)
-    }
-
-    async fn read(&mut self, key: Bytes) -> Result<(Option<Versioned>, Option<KeyInfo>), ClientError> {
-        if !self.keys_read.contains_key(&key) {
-            let (read, info) = self.client.read_with_info(key.clone(), self.read_options()).await?;
-            (self.position, self.token) = (self.position.or(Some(read.position)), read.token);
-            self.keys_read.insert(key.clone(), (read.found, info));
-        }
-        Ok(self.keys_read[&key].clone())
+        Ok(self.0.stored(key.into()).await?.and_then(|item| item.info))
     }
 
     /// The keys and values of a range. The read options of `scan` have no effect.
     ///
     /// The primary walks the range again for the commit, while other commits wait. Keep it short, or set a limit.
     pub async fn scan(&mut self, scan: Scan) -> Result<Vec<(Bytes, Bytes)>, ClientError> {
-        if self.incremented.iter().any(|key| scan.contains(key)) {
-            return Err(unknown_until_commit("a range with a key that it has incremented"));
-        }
-        if self.deleted_ranges.iter().any(|range| range.overlaps(&scan)) {
-            return Err(unknown_until_commit("a range that overlaps one that it has deleted"));
-        }
-
-        let written = || self.written.iter().filter(|(key, _)| scan.contains(key));
-        let mut request = scan.clone().read(self.read_options());
-        if scan.limit > 0 {
-            request.limit = scan.limit.saturating_add(written().filter(|(_, value)| value.is_none()).count() as u64);
-        }
-        let mut stream = self.client.scan(request).await?;
-        let mut merged = BTreeMap::new();
-        while let Some(entry) = stream.next().await.transpose()? {
-            merged.insert(entry.key, entry.value);
-        }
-        let stored: Vec<Bytes> = merged.keys().cloned().collect();
-        for (key, value) in written() {
-            match value {
-                Some(_) if scan.keys_only => merged.insert(key.clone(), Bytes::new()),
-                Some(value) => merged.insert(key.clone(), value.clone()),
-                None => merged.remove(key),
-            };
-        }
-        let (entries, seen) = cut(merged, scan);
-        let count = stored.iter().filter(|key| seen.contains(key)).count() as u64;
-        (self.position, self.token) = (self.position.or(Some(stream.position())), stream.token());
-        self.ranges_read.push((Keys::range(seen.start, seen.end), count));
-        Ok(entries)
+        Ok(self.0.scan(scan).await?)
     }
 
     /// The key never expires, even if its previous value did. [`Transaction::put_step`] can keep the expiry.
@@ -225,31 +124,16 @@ impl Transaction {
 
     /// A put with options, such as `Step::put(key, value).keep_expiry()`. For the previous value, use [`Transaction::get`].
     pub fn put_step(&mut self, put: PutStep) {
-        if !put.0.keep_value {
-            self.incremented.remove(&put.0.key);
-            self.written.insert(put.0.key.clone(), Some(put.0.value.clone()));
-        }
-        self.add_step(put.0.key.clone(), put.into());
+        self.0.put(put);
     }
 
     pub fn delete(&mut self, key: impl Into<Bytes>) {
-        let key = key.into();
-        self.incremented.remove(&key);
-        self.written.insert(key.clone(), None);
-        self.add_step(key.clone(), Step::delete(key).into());
+        self.0.delete(key.into());
     }
 
     /// Deletes the keys that the range has at the commit, without reading them. This run cannot scan them afterwards.
     pub fn delete_range(&mut self, keys: impl Into<Keys>) {
-        let keys = keys.into();
-        let range = keys.to_scan();
-        self.incremented.retain(|key| !range.contains(key));
-        self.written.retain(|key, _| !range.contains(key));
-
-        let earlier = self.steps.iter_mut().filter(|(key, _)| range.contains(key));
-        self.first_steps.extend(earlier.flat_map(|(_, steps)| std::mem::take(steps)));
-        self.first_steps.push(Step::delete_range(keys).into());
-        self.deleted_ranges.push(range);
+        self.0.delete_range(keys.into());
     }
 
     /// Adds to the value that the key has at the commit, without reading it, so others that change the key cause no
@@ -260,90 +144,14 @@ impl Transaction {
 
     /// An increment with options, such as `Step::increment(key, 1).ttl(ttl)`.
     pub fn increment_step(&mut self, increment: IncrementStep) {
-        self.incremented.insert(increment.0.key.clone());
-        self.add_step(increment.0.key.clone(), increment.into());
-    }
-
-    /// A write replaces the one before it, unless one of the two depends on the earlier state of the key.
-    fn add_step(&mut self, key: Bytes, step: Step) {
-        let steps = self.steps.entry(key).or_default();
-        steps.pop_if(|last| !last.is_dependent() && !step.is_dependent());
-        steps.push(step);
+        self.0.increment(increment);
     }
 
     /// Commits only if `compare` holds, for example [`crate::Lock::guard`]. Otherwise the transaction ends with
     /// [`ClientError::Aborted`], and is not run again.
     pub fn require(&mut self, compare: Compare) {
-        self.required.push(compare);
+        self.0.require(compare);
     }
-
-    fn read_options(&self) -> ReadOptions {
-        match self.position {
-            Some(position) => ReadOptions::at(position).preference(ReadPreference::Primary),
-            None => ReadOptions { token: self.token, ..ReadOptions::linearizable() },
-        }
-    }
-
-    /// Returns the position and the token of the transaction; `None` after a conflict.
-    async fn commit(self, options: TransactOptions) -> Result<Option<(Position, Option<SessionToken>)>, ClientError> {
-        let position = self.position.unwrap_or_default();
-        if self.steps.is_empty() && self.first_steps.is_empty() && self.required.is_empty() {
-            return Ok(Some((position, self.token)));
-        }
-        let mut txn = Txn::new();
-        (txn.delivery.level, txn.delivery.deadline) = (options.level, options.deadline);
-        if !self.required.is_empty() {
-            // The nested transaction tells a failed requirement from a conflict.
-            txn = txn.otherwise(self.required.iter().cloned().fold(Txn::new(), Txn::when));
-            txn = self.required.into_iter().fold(txn, Txn::when);
-        }
-        for (key, (found, _)) in self.keys_read {
-            txn =
-                txn.when(Compare::version(key, Relation::Equal, found.map(|found| found.version).unwrap_or_default()));
-        }
-        for (keys, count) in self.ranges_read {
-            txn = txn.when(Compare::version(keys.clone(), Relation::LessOrEqual, position));
-            txn = txn.when(Compare::key_count(keys, Relation::Equal, count));
-        }
-        let txn = self.first_steps.into_iter().chain(self.steps.into_values().flatten()).fold(txn, Txn::then);
-        let repetition = options.resolve_for.map(|time| txn.clone().request_id(txn.id()).deadline(time));
-        let outcome = match (self.client.txn(txn).await, repetition) {
-            (Err(ClientError::Unknown { .. }), Some(repetition)) => self.client.txn(repetition).await?,
-            (outcome, _) => outcome?,
-        };
-        if outcome.succeeded {
-            return Ok(Some((outcome.position, outcome.token)));
-        }
-        match outcome.results[..] {
-            [StepResult::Txn { succeeded: false, .. }] => {
-                Err(not_committed("a compare that the transaction requires does not hold".to_owned()))
-            }
-            _ => Ok(None),
-        }
-    }
-}
-
-/// Puts `entries` in the order of `scan` and applies its limit. Also returns the range that the result depends on.
-fn cut(entries: BTreeMap<Bytes, Bytes>, mut scan: Scan) -> (Vec<(Bytes, Bytes)>, Scan) {
-    let limit = usize::try_from(scan.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    let entries: Vec<_> = match scan.reverse {
-        true => entries.into_iter().rev().take(limit).collect(),
-        false => entries.into_iter().take(limit).collect(),
-    };
-    match entries.last().filter(|_| entries.len() == limit) {
-        Some((last, _)) if scan.reverse => scan.start = last.clone(),
-        Some((last, _)) => scan.end = after_key(last),
-        None => {}
-    }
-    (entries, scan)
-}
-
-fn unknown_until_commit(what: &str) -> ClientError {
-    ClientError::invalid(format!("a transaction cannot read {what}; read before that write"))
-}
-
-fn not_committed(why: String) -> ClientError {
-    ClientError::aborted(Reason::PreconditionFailed, "", format!("not written: {why}"))
 }
 
 impl Client {
@@ -367,7 +175,7 @@ impl Client {
     ///
     /// # Errors
     /// The error of `body`, at once and with nothing written. [`ClientError::Aborted`] when there are conflicts until
-    /// [`crate::Options::deadline`]. Otherwise as [`Client::txn`]; after [`ClientError::Unknown`], only a read tells
+    /// [`crate::Options::deadline`]: see [`ClientError::is_conflict`]. Otherwise as [`Client::txn`]; after [`ClientError::Unknown`], only a read tells
     /// whether the commit was made, so see [`TransactOptions::resolve_for`].
     pub async fn transact<T, E: From<ClientError>>(
         &self,
@@ -383,44 +191,6 @@ impl Client {
         options: TransactOptions,
         body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     ) -> Result<Transacted<T>, E> {
-        let (began, deadline) = (Instant::now(), options.deadline.unwrap_or(self.options().deadline));
-        let mut runs = 0_u32;
-        let mut place = None;
-        loop {
-            let run_began = Instant::now();
-            runs = runs.saturating_add(1);
-            let mut transaction = Transaction::new(self.clone(), options.token);
-            let value = body.clone()(&mut transaction).await?;
-            if let Some((position, token)) = transaction.commit(options).await? {
-                return Ok(Transacted { value, position, token, runs });
-            }
-
-            let pause = place.get_or_insert_with(|| self.contention().join()).pause(run_began.elapsed());
-            if began.elapsed() + pause >= deadline {
-                let why =
-                    format!("others changed what the transaction read, in {runs} runs; read less, or allow more time");
-                return Err(not_committed(why).into());
-            }
-            sleep(pause).await;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_scan_depends_on_its_whole_range_unless_it_reaches_its_limit() {
-        let seen = |scan: Scan| {
-            let (entries, seen) = cut(["b", "c", "d"].map(|key| (key.into(), Bytes::new())).into(), scan);
-            let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            [entries.iter().map(|(key, _)| text(key)).collect(), text(&seen.start), text(&seen.end)]
-        };
-        let scan = || Scan::range("a", "z");
-        assert_eq!(seen(scan()), ["bcd", "a", "z"]);
-        assert_eq!(seen(scan().limit(4).reverse()), ["dcb", "a", "z"]);
-        assert_eq!(seen(scan().limit(2)), ["bc", "a", "c\0"]);
-        assert_eq!(seen(scan().limit(2).reverse()), ["dc", "c", "z"]);
+        self.session().runs(options).drive(body).await
     }
 }

@@ -7,10 +7,11 @@ use understudy_api::{convert, v1};
 use understudy_types::{DurabilityLevel, GlobalId, Position, RequestId};
 
 use crate::client::Client;
-use crate::error::ClientError;
+use crate::error::{ClientError, Error};
 use crate::kv::commit::CommitOutcome;
 use crate::kv::read::ReadOptions;
 use crate::kv::txn::{Txn, TxnOutcome};
+use crate::kv::write::{Request, Write};
 use crate::transport::call::{Delivery, attempts, position};
 use crate::transport::link::Link;
 use crate::transport::nodes::ANSWER_BYTES_MAX;
@@ -84,7 +85,7 @@ impl Prepared {
     }
 }
 
-fn service(link: Link) -> TwoPhaseClient<Link> {
+pub(crate) fn service(link: Link) -> TwoPhaseClient<Link> {
     TwoPhaseClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 
@@ -98,16 +99,10 @@ impl Client {
         if txn.options != ReadOptions::default() {
             return Err(ClientError::invalid("a prepared transaction takes no read options; remove them"));
         }
-        txn.check()?;
         let Txn { body, delivery, .. } = txn;
-        let request = v1::PrepareRequest {
-            request_id: delivery.id_to_wire(),
-            global_id: global_id.to_string(),
-            txn: Some(body),
-            durability: delivery.level_to_wire(self.options().durability),
-        };
-        let send = attempts(request, |link, request| async move { service(link).prepare(request).await });
-        Ok(TxnOutcome::from_wire(self.write(delivery, send).await?, delivery.request_id))
+        let request = v1::PrepareRequest { global_id: global_id.to_string(), txn: Some(body), ..Default::default() };
+        let response = self.send(Write::new(Request::Prepare(request.into()), delivery)).await?;
+        Ok(TxnOutcome::from_wire(response, delivery.request_id))
     }
 
     /// Applies the writes of a prepared transaction, and releases its locks; see [`Client::finish_prepared`].
@@ -144,8 +139,13 @@ impl Client {
 
     /// The prepared transactions that this user can finish, the oldest first.
     pub async fn prepared(&self) -> Result<Vec<Prepared>, ClientError> {
+        self.list_prepared().await?.transactions.into_iter().map(Prepared::from_wire).collect()
+    }
+
+    /// Like [`Client::prepared`], as the message of the API.
+    pub async fn list_prepared(&self) -> Result<v1::ListPreparedResponse, Error> {
         let request = v1::ListPreparedRequest {};
         let send = attempts(request, |link, request| async move { service(link).list_prepared(request).await });
-        self.read_at_primary(send).await?.transactions.into_iter().map(Prepared::from_wire).collect()
+        self.ask_primary(send).await
     }
 }

@@ -18,9 +18,10 @@ pub use self::calls::{Counted, Deleted, ManyValues};
 pub use self::compare::{Compare, Relation};
 pub use self::outcome::{StepResult, TxnOutcome};
 pub use self::step::{DeleteRangeStep, DeleteStep, IncrementStep, PutStep, RangeStep, Step};
-use crate::error::ClientError;
+use crate::error::Error;
 use crate::kv::keys::check_keys;
 use crate::kv::read::ReadOptions;
+use crate::kv::write::{Request, Write};
 use crate::transport::call::Delivery;
 
 /// Compares, and the steps that run if all of them hold, or otherwise. The server does all of it as one atomic step.
@@ -109,44 +110,54 @@ impl Txn {
 
     /// Whether any step of any branch writes. Otherwise the transaction is a read.
     pub fn can_write(&self) -> bool {
-        let mut open = vec![&self.body];
-        while let Some(txn) = open.pop() {
-            for step in steps(txn) {
-                match step {
-                    Kind::Get(_) | Kind::Range(_) => {}
-                    Kind::Txn(nested) => open.push(nested),
-                    Kind::Put(_) | Kind::Delete(_) | Kind::DeleteRange(_) | Kind::Increment(_) => return true,
-                }
-            }
-        }
-        false
+        can_write(&self.body)
     }
 
-    /// Checks the limits without a request to the server, which checks them again.
-    pub(crate) fn check(&self) -> Result<(), ClientError> {
-        if self.options != ReadOptions::default() && self.can_write() {
-            return Err(ClientError::invalid("a transaction that can write takes no read options; remove them"));
+    /// Fails if it has read options, although it can write.
+    pub(crate) fn into_write(self) -> Result<Write, Error> {
+        if self.options != ReadOptions::default() {
+            return Err(Error::invalid("a transaction that can write takes no read options; remove them"));
         }
-        let (mut open, mut count, mut bytes) = (vec![(&self.body, 1)], 0, 0);
-        while let Some((txn, depth)) = open.pop() {
-            limits::at_most("the transaction", depth, TXN_DEPTH_MAX, "levels of nesting")?;
-            count += txn.compares.len() + txn.then.len() + txn.otherwise.len();
-            for compare in &txn.compares {
-                bytes += check_keys(compare.keys.as_ref())?;
-                if let Some(v1::compare::Target::Value(value)) = &compare.target {
-                    bytes += check_value(value)?;
-                }
-            }
-            for step in steps(txn) {
-                bytes += check_step(step)?;
-                if let Kind::Txn(nested) = step {
-                    open.push((nested, depth + 1));
-                }
-            }
-        }
-        limits::at_most("the transaction", count, TXN_STEPS_MAX, "compares and steps")?;
-        Ok(limits::at_most("the transaction", bytes, COMMIT_BYTES_MAX, "bytes of keys and values")?)
+        let request = v1::TxnRequest { txn: Some(self.body), ..v1::TxnRequest::default() };
+        Ok(Write::new(Request::Txn(request.into()), self.delivery))
     }
+}
+
+pub(crate) fn can_write(txn: &v1::Txn) -> bool {
+    let mut open = vec![txn];
+    while let Some(txn) = open.pop() {
+        for step in steps(txn) {
+            match step {
+                Kind::Get(_) | Kind::Range(_) => {}
+                Kind::Txn(nested) => open.push(nested),
+                Kind::Put(_) | Kind::Delete(_) | Kind::DeleteRange(_) | Kind::Increment(_) => return true,
+            }
+        }
+    }
+    false
+}
+
+/// Checks the limits without a request to the server, which checks them again.
+pub(crate) fn check_txn(txn: &v1::Txn) -> Result<(), Error> {
+    let (mut open, mut count, mut bytes) = (vec![(txn, 1)], 0, 0);
+    while let Some((txn, depth)) = open.pop() {
+        limits::at_most("the transaction", depth, TXN_DEPTH_MAX, "levels of nesting")?;
+        count += txn.compares.len() + txn.then.len() + txn.otherwise.len();
+        for compare in &txn.compares {
+            bytes += check_keys(compare.keys.as_ref())?;
+            if let Some(v1::compare::Target::Value(value)) = &compare.target {
+                bytes += check_value(value)?;
+            }
+        }
+        for step in steps(txn) {
+            bytes += check_step(step)?;
+            if let Kind::Txn(nested) = step {
+                open.push((nested, depth + 1));
+            }
+        }
+    }
+    limits::at_most("the transaction", count, TXN_STEPS_MAX, "compares and steps")?;
+    Ok(limits::at_most("the transaction", bytes, COMMIT_BYTES_MAX, "bytes of keys and values")?)
 }
 
 fn steps(txn: &v1::Txn) -> impl Iterator<Item = &Kind> {
@@ -154,7 +165,7 @@ fn steps(txn: &v1::Txn) -> impl Iterator<Item = &Kind> {
 }
 
 /// Returns the size of the step's own keys and values in bytes.
-fn check_step(step: &Kind) -> Result<usize, ClientError> {
+fn check_step(step: &Kind) -> Result<usize, Error> {
     let key = |key: &[u8]| limits::check_key(key).map(|()| key.len());
     let ttl = |ttl| check_ttl(convert::duration(ttl).unwrap_or_default(), Duration::from_millis(1));
     Ok(match step {
@@ -176,15 +187,15 @@ fn check_step(step: &Kind) -> Result<usize, ClientError> {
     })
 }
 
-fn check_value(value: &[u8]) -> Result<usize, ClientError> {
+fn check_value(value: &[u8]) -> Result<usize, Error> {
     limits::at_most("a value", value.len(), VALUE_BYTES_MAX, "bytes")?;
     Ok(value.len())
 }
 
-pub(crate) fn check_ttl(ttl: Duration, min: Duration) -> Result<(), ClientError> {
+pub(crate) fn check_ttl(ttl: Duration, min: Duration) -> Result<(), Error> {
     match (min..=TTL_MAX).contains(&ttl) {
         true => Ok(()),
-        false => Err(ClientError::invalid(format!("a ttl of {ttl:?} is out of range; give {min:?} to 100 years"))),
+        false => Err(Error::invalid(format!("a ttl of {ttl:?} is out of range; give {min:?} to 100 years"))),
     }
 }
 
@@ -194,10 +205,7 @@ mod tests {
     use crate::kv::keys::Keys;
 
     fn refusal(txn: Txn) -> String {
-        match txn.check() {
-            Err(ClientError::Invalid { message }) => message,
-            other => panic!("not refused: {other:?}"),
-        }
+        check_txn(&txn.body).expect_err("a refusal").to_string()
     }
 
     fn nested(depth: usize, step: impl Into<Step>) -> Txn {
@@ -212,15 +220,16 @@ mod tests {
 
     #[test]
     fn limits_are_checked_before_anything_is_sent() {
-        assert_eq!(nested(TXN_DEPTH_MAX, Step::get("k")).check(), Ok(()));
+        assert!(check_txn(&nested(TXN_DEPTH_MAX, Step::get("k")).body).is_ok());
         assert!(refusal(nested(TXN_DEPTH_MAX + 1, Step::get("k"))).contains("17 levels"));
         assert!(refusal(nested(2, Step::get(""))).contains("key is empty"));
         assert!(refusal(Txn::new().when(Compare::exists(""))).contains("key is empty"));
         assert!(refusal(nested(1, Step::put("k", "v").ttl(Duration::ZERO))).contains("1ms to 100 years"));
         assert!(refusal(nested(1, Step::increment("k", 1).ttl(Duration::MAX))).contains("1ms to 100 years"));
-        assert!(refusal(nested(1, Step::delete("k")).read(ReadOptions::eventual())).contains("read options"));
+        let with_options = nested(1, Step::delete("k")).read(ReadOptions::eventual());
+        assert!(with_options.into_write().unwrap_err().to_string().contains("read options"));
         let many = (0..TXN_STEPS_MAX).fold(Txn::new(), |txn, _| txn.then(Step::get("k")));
-        assert_eq!(many.check(), Ok(()));
+        assert!(check_txn(&many.body).is_ok());
         assert!(refusal(many.when(Compare::absent("k"))).contains("10001"));
         let large = (0..3).fold(Txn::new(), |txn, _| txn.then(Step::put("k", vec![0; VALUE_BYTES_MAX])));
         assert!(refusal(large).contains("12582912"));

@@ -1,12 +1,14 @@
 //! Replication slots: positions that the cluster remembers for a consumer. The calls take and return the messages of
 //! `slot.proto`, go to the primary, and are retried until the deadline. An empty `request_id` is replaced by a new one.
 
+mod confirmer;
 mod consumer;
 mod stream;
 
 use understudy_api::v1;
 use understudy_api::v1::slots_client::SlotsClient;
 
+pub use self::confirmer::Confirmer;
 pub use self::consumer::Consumer;
 pub use self::stream::ConsumeStream;
 use crate::call_error::{CallError, ensure_request_id};
@@ -15,7 +17,7 @@ use crate::transport::call::attempts;
 use crate::transport::link::Link;
 use crate::transport::nodes::ANSWER_BYTES_MAX;
 
-fn service(link: Link) -> SlotsClient<Link> {
+pub(crate) fn service(link: Link) -> SlotsClient<Link> {
     SlotsClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 

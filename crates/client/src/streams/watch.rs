@@ -1,5 +1,6 @@
 //! Watches: what is watched, and the stream of changes.
 
+mod crowd;
 mod follower;
 pub(crate) mod links;
 
@@ -11,11 +12,13 @@ use understudy_api::v1;
 use understudy_types::Position;
 use understudy_types::limits::{self, WATCH_KEYS_MAX};
 
+pub(crate) use self::crowd::Watches;
 use self::follower::Follower;
 use crate::client::Client;
-use crate::error::ClientError;
+use crate::error::{ClientError, Error};
 use crate::kv::keys::{Item, KeyInfo, Keys, check_keys};
-use crate::kv::read::ReadPreference;
+use crate::kv::read::{ReadOptions, ReadPreference};
+use crate::kv::session::Session;
 use crate::transport::call::position;
 
 /// The keys to watch, and where to begin.
@@ -118,13 +121,15 @@ impl From<v1::SlotCommit> for WatchEvent {
 /// The commits that change the watched keys, in order and each once. When its node fails or falls silent, the stream
 /// continues at another one. Dropping it ends the watch.
 pub struct WatchStream {
-    events: BoxStream<'static, Result<WatchEvent, ClientError>>,
+    events: BoxStream<'static, Result<WatchEvent, Error>>,
     position: Position,
     has_progress: bool,
+    has_ended: bool,
 }
 
 impl WatchStream {
-    /// Every change up to here has been returned by [`WatchStream::next`], and no later one.
+    /// Every change up to here has been returned by [`WatchStream::next`], and no later one. Beyond 128 watches at a node, the
+    /// position of an idle one may lag by a minute, unless it has [`Watch::progress`].
     pub fn position(&self) -> Position {
         self.position
     }
@@ -136,16 +141,24 @@ impl WatchStream {
     /// After any other error the stream ends with `None`. [`ClientError::Abandoned`] means that changes are no longer
     /// available: read the keys again, and watch after the position of that read.
     pub async fn next(&mut self) -> Option<Result<WatchEvent, ClientError>> {
-        loop {
-            let next = self.events.next().await?;
-            if let Ok(event) = &next {
-                self.position = event.position;
-                if event.changes.is_empty() && !self.has_progress {
-                    continue;
+        while !self.has_ended {
+            match self.next_message().await {
+                Ok(event) if event.changes.is_empty() && !self.has_progress => {}
+                Ok(event) => return Some(Ok(event)),
+                Err(error) => {
+                    self.has_ended = !error.is_transient();
+                    return Some(Err(error.into()));
                 }
             }
-            return Some(next);
         }
+        None
+    }
+
+    /// Like [`WatchStream::next`], but also returns each event without changes, and tries again after any error.
+    pub async fn next_message(&mut self) -> Result<WatchEvent, Error> {
+        let event = self.events.next().await.expect("the stream has no end")?;
+        self.position = event.position;
+        Ok(event)
     }
 
     /// Converts the watch into a stream of [`futures`].
@@ -173,20 +186,33 @@ impl Client {
     /// # Errors
     /// As [`WatchStream::next`].
     pub async fn watch(&self, watch: Watch) -> Result<WatchStream, ClientError> {
+        Ok(self.open_watch(watch).await?)
+    }
+
+    pub(crate) async fn open_watch(&self, watch: Watch) -> Result<WatchStream, Error> {
         let Watch { request, preference, has_progress } = watch;
         limits::at_most("the watch", request.keys.len(), WATCH_KEYS_MAX, "keys and ranges")?;
         for keys in &request.keys {
             check_keys(Some(keys))?;
         }
-        let follower = Follower::begin(self.clone(), request, preference).await?;
+        let follower = Follower::begin(self.clone(), request, preference, !has_progress).await?;
         let position = follower.position();
         // The stream owns the call in progress, so that cancelling `next` restarts neither a connection nor a timer.
-        let events = stream::unfold(Some(follower), |follower| async move {
-            let mut follower = follower?;
-            let next = follower.next().await.map(WatchEvent::from_wire);
-            let continues = matches!(next, Ok(_) | Err(ClientError::Unavailable { .. }));
-            Some((next, continues.then_some(follower)))
+        let events = stream::unfold(follower, |mut follower| async move {
+            Some((follower.next().await.map(WatchEvent::from_wire), follower))
         });
-        Ok(WatchStream { events: events.fuse().boxed(), position, has_progress })
+        Ok(WatchStream { events: events.boxed(), position, has_progress, has_ended: false })
+    }
+}
+
+impl Session {
+    /// As [`Client::watch`]. Without [`Watch::after`], the watch begins at the position of a read with `options`, so it repeats no
+    /// change that such a read has shown, whichever node answers.
+    pub async fn watch_with(&self, mut watch: Watch, options: ReadOptions) -> Result<WatchStream, Error> {
+        if watch.request.after.is_none() {
+            let first = Keys::from(watch.request.keys[0].clone()).first_key();
+            watch = watch.after(self.count_with(first, options).await?.position);
+        }
+        self.client().open_watch(watch).await
     }
 }

@@ -10,10 +10,11 @@ use understudy_api::v1;
 use understudy_types::{DurabilityLevel, Position, RequestId, unix_ms};
 
 use crate::client::{Client, with_timeout};
-use crate::error::ClientError;
+use crate::error::Error;
 use crate::kv::commit::commit_error;
 use crate::transport::link::Link;
-use crate::transport::route::{Failure, RESEND_TIME};
+use crate::transport::resend::SentAt;
+use crate::transport::route::{CallKind, Failure};
 
 /// One attempt of a call at one node.
 pub(crate) type Attempt<T> = BoxFuture<'static, Result<T, Status>>;
@@ -62,15 +63,12 @@ impl Client {
         &self,
         delivery: Delivery,
         send: impl Fn(Link, Duration) -> Attempt<T>,
-    ) -> Result<T, ClientError> {
-        let Delivery { request_id, is_repeated, .. } = delivery;
-        let mut deadline = delivery.deadline.unwrap_or(self.options().deadline);
-        if is_repeated {
-            // An earlier call may have made the commit.
-            deadline = deadline.min(RESEND_TIME);
-        }
-        self.at_primary(deadline, RESEND_TIME, send).await.map_err(|failure| {
-            commit_error(Failure { maybe_applied: failure.maybe_applied || is_repeated, ..failure }, request_id)
+    ) -> Result<T, Error> {
+        let kind = CallKind::Write(delivery.is_repeated.then(SentAt::now));
+        let deadline = delivery.deadline.unwrap_or(self.options().deadline);
+        self.at_primary(deadline, kind, send).await.map_err(|failure| {
+            let maybe_applied = failure.maybe_applied || delivery.is_repeated;
+            commit_error(Failure { maybe_applied, ..failure }, delivery.request_id)
         })
     }
 }

@@ -13,6 +13,7 @@ use understudy_net::tls::HandshakeError;
 use understudy_types::text::causes;
 use understudy_types::{Lsn, Position, TimelineId};
 
+use crate::error::tls_mismatch;
 use crate::transport::link::NotSent;
 
 /// A longer pause that a node asks for is cut to this.
@@ -42,6 +43,8 @@ pub(crate) struct FailedAttempt {
     pub(crate) position: Option<Position>,
     /// The pause that the node has asked for, or zero.
     pub(crate) retry_after: Duration,
+    /// `None` if no node has given a reason.
+    pub(crate) refusal: Option<RpcError>,
 }
 
 pub(crate) fn classify(status: &Status) -> FailedAttempt {
@@ -60,7 +63,7 @@ pub(crate) fn denial(address: &str, status: &Status) -> Option<RpcError> {
         Some(error) => matches!(error.reason, Reason::Unauthenticated | Reason::PermissionDenied).then_some(error),
         None => HandshakeError::find(status)
             .filter(|error| error.is_lasting())
-            .map(|error| RpcError::invalid_argument(format!("{address}: {error}"))),
+            .map(|error| tls_mismatch(format!("{address}: {error}"))),
     }
 }
 
@@ -76,7 +79,7 @@ fn classify_refusal(error: RpcError) -> FailedAttempt {
         | Reason::NotLeader
         | Reason::ScanExpired
         | Reason::Internal => Next::Find,
-        Reason::CommitOutcomeUnknown if error.get("why") == Some("deadline") => Next::Pause,
+        Reason::CommitOutcomeUnknown if matches!(error.get("why"), Some("deadline" | "busy")) => Next::Pause,
         // An administrator ended the wait, so the client must not start it again by itself.
         Reason::CommitOutcomeUnknown if error.get("why") == Some("cancelled") => Next::Reject(error.clone()),
         Reason::CommitOutcomeUnknown => Next::Find,
@@ -124,6 +127,7 @@ fn classify_refusal(error: RpcError) -> FailedAttempt {
         why: error.message.trim_end_matches(RETRY_ADVICE).to_owned(),
         position,
         retry_after,
+        refusal: Some(error),
     }
 }
 
@@ -141,6 +145,7 @@ fn classify_transport(status: &Status) -> FailedAttempt {
         why: why.clone(),
         position: None,
         retry_after: Duration::ZERO,
+        refusal: None,
     };
     if never_sent(status) {
         return failed(Next::Find, false);
@@ -234,6 +239,12 @@ mod tests {
         let error = RpcError::commit_outcome_unknown(Some(position), UnknownWhy::Cancelled);
         let failed = of(error.clone());
         assert_eq!((failed.next, failed.maybe_applied, failed.position), (Next::Reject(error), true, Some(position)));
+    }
+
+    #[test]
+    fn a_busy_node_is_asked_again_without_a_search() {
+        let failed = of(RpcError::commit_outcome_unknown(None, UnknownWhy::Busy));
+        assert_eq!((failed.next, failed.maybe_applied), (Next::Pause, true));
     }
 
     #[test]

@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::{BoxError, Service, ServiceExt};
 use understudy_api::error::{Reason, RpcError};
-use understudy_api::forwarding::{MEMBER_HEADER, NO_FORWARD_HEADER};
+use understudy_api::forwarding::{MEMBER_HEADER, NO_FORWARD_HEADER, THE_PRIMARY};
 use understudy_api::pipeline::PIPELINE_PATH;
 use understudy_net::pipeline::Pipeline;
 use understudy_types::text::{one_line, shown};
@@ -30,6 +30,7 @@ use crate::transport::login::{Account, Login, bearer};
 use crate::transport::pipeline::NodePipeline;
 
 const USER_HEADER: &str = "understudy-user";
+const SLOTS_PATH: &str = "/understudy.v1.Slots/";
 const HEALTH_PATH: &str = "/grpc.health.v1.Health/Check";
 /// Only the header of a gRPC message: no compression, and the length zero.
 const EMPTY_MESSAGE: Bytes = Bytes::from_static(&[0; 5]);
@@ -64,9 +65,9 @@ impl Credentials {
                 let malformed = || ClientError::invalid("the token is malformed; `understudy login` prints one");
                 credentials.given_token = Some(bearer(&token).ok_or_else(malformed)?);
             }
-            Some(Identity::Password { user, password }) => {
+            Some(Identity::Password { user, password, file }) => {
                 credentials.name = Some(name(&user)?);
-                credentials.account = Some(Arc::new(Account::new(user, password, options)));
+                credentials.account = Some(Arc::new(Account::new(user, password, file, options)));
             }
         }
         Ok(credentials)
@@ -84,8 +85,9 @@ impl Credentials {
 }
 
 /// These calls have a connection of their own, because writes that wait for them may have taken all streams of the other one.
-const URGENT_PATHS: [&str; 4] = [
+const URGENT_PATHS: [&str; 5] = [
     "/understudy.v1.Leases/KeepAlive",
+    "/understudy.v1.Leases/KeepAliveMany",
     "/understudy.v1.Slots/AdvanceSlot",
     "/understudy.v1.TwoPhase/CommitPrepared",
     "/understudy.v1.TwoPhase/RollbackPrepared",
@@ -105,6 +107,8 @@ struct Inner {
     pipeline: NodePipeline,
     /// `None` for a given endpoint.
     detour: Option<Detour>,
+    /// The node may pass requests on to the primary.
+    may_forward: bool,
 }
 
 /// The secret that proves the user to one node.
@@ -123,6 +127,7 @@ impl Link {
         address: &str,
         credentials: &Credentials,
         detour: Option<Detour>,
+        may_forward: bool,
     ) -> Self {
         let login = |account: &Arc<Account>| Proof::Login(Login::new(Arc::clone(account), channel.clone()));
         let proof = credentials.account.as_ref().map(login).or(credentials.given_token.clone().map(Proof::Token));
@@ -131,7 +136,16 @@ impl Link {
             Err(status) => Proof::Withheld(status),
         });
         let (name, pipeline) = (credentials.name.clone(), NodePipeline::new());
-        Self(Arc::new(Inner { address: address.to_owned(), channel, urgent, name, proof, pipeline, detour }))
+        Self(Arc::new(Inner {
+            address: address.to_owned(),
+            channel,
+            urgent,
+            name,
+            proof,
+            pipeline,
+            detour,
+            may_forward,
+        }))
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -233,8 +247,13 @@ impl Link {
             (None, Some(name)) => request.headers_mut().insert(USER_HEADER, name.clone()),
             (None, None) => None,
         };
-        // A former primary would pass requests on forever. Its refusal leads this client to the new one.
-        request.headers_mut().insert(NO_FORWARD_HEADER, HeaderValue::from_static("1"));
+        if !self.0.may_forward {
+            // A former primary would pass requests on forever. Its refusal leads this client to the new one.
+            request.headers_mut().insert(NO_FORWARD_HEADER, HeaderValue::from_static("1"));
+        } else if request.uri().path().starts_with(SLOTS_PATH) {
+            // A node passes these calls on only if it is asked to.
+            request.headers_mut().insert(MEMBER_HEADER, HeaderValue::from_static(THE_PRIMARY));
+        }
         let urgent = self.0.urgent.as_ref().filter(|_| URGENT_PATHS.contains(&request.uri().path()));
         Ok(urgent.unwrap_or(&self.0.channel).clone().oneshot(request).await?)
     }

@@ -11,9 +11,11 @@
 //! sync standby, and the nodes are asked less often. `suspicion` decides when a call begins to do this.
 
 mod search;
+mod stand_in;
 mod suspicion;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -41,12 +43,14 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Enough for the greatest supported distance. A generous `connect_timeout` must not delay the search for a primary.
 const STATUS_TIMEOUT_MAX: Duration = Duration::from_millis(1_500);
 
+pub(crate) const CLOSED: &str = "the client is closed; create a new one";
+
 /// The node that receives requests for the primary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Primary {
     pub(crate) name: String,
     pub(crate) address: String,
-    /// Zero if the node is only known from a redirect.
+    /// Zero if the node is only known from a redirect, or only forwards to the primary.
     pub(crate) timeline: u32,
 }
 
@@ -80,6 +84,9 @@ pub(crate) struct Locator {
     /// When the current primary last confirmed its role.
     primary_confirmed: Mutex<Option<Instant>>,
     suspicion: Mutex<SuspicionTimer>,
+    /// The name of the node that was last found to be the primary.
+    last_found: Mutex<String>,
+    is_closed: AtomicBool,
     wait_for_nodes: bool,
 }
 
@@ -99,12 +106,30 @@ impl Locator {
             reached: Mutex::default(),
             primary_confirmed: Mutex::default(),
             suspicion: Mutex::default(),
+            last_found: Mutex::default(),
+            is_closed: AtomicBool::new(false),
             wait_for_nodes: options.wait_for_nodes,
         }
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<View> {
         self.view.subscribe()
+    }
+
+    /// Ends the calls in progress, and refuses later ones.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+        self.view.send_modify(|_| {});
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
+    }
+
+    /// Whether there may never be an error that starts the search for a better node. A fenced primary still answers some calls,
+    /// and a node that forwards answers all of them.
+    pub(crate) fn may_miss_change(&self) -> bool {
+        self.is_fenced() || (!self.nodes.discovers() && self.nodes.seeds().len() > 1)
     }
 
     /// Reports that the primary of `epoch` does not work, which starts a search.
@@ -175,8 +200,8 @@ impl Locator {
     pub(crate) fn redirect(&self, epoch: u64, from: &str, name: String, address: &str) {
         let Ok(advertised) = self.nodes.learn_one(address) else { return self.lost(epoch) };
         let address = self.reached.lock().redirect_target(from, &name, &advertised).to_owned();
-        if address == from {
-            // Another member answers at the address of the primary.
+        if address == from || !self.nodes.may_use(&address) {
+            // A load balancer or a host name may lead a new connection to the primary.
             self.nodes.reconnect(from);
             return self.lost(epoch);
         }
@@ -184,6 +209,7 @@ impl Locator {
             if view.epoch != epoch {
                 return false;
             }
+            self.log_change(&name, &address);
             *view = View::of(epoch + 1, Some(Primary { name, address, timeline: 0 }));
             true
         });
@@ -297,12 +323,30 @@ impl Locator {
         self.no_primary_reason.lock().clone()
     }
 
+    /// Like [`Self::no_primary_reason`], but `None` while a primary is known.
+    pub(crate) fn why_no_primary(&self) -> Option<String> {
+        self.view.with(|view| view.primary.is_none()).then(|| self.no_primary_reason())
+    }
+
+    fn log_change(&self, name: &str, address: &str) {
+        let before = std::mem::replace(&mut *self.last_found.lock(), name.to_owned());
+        if !before.is_empty() && before != name {
+            tracing::info!(before, now = name, address, "the primary has changed");
+        }
+    }
+
     fn set_no_primary_reason(&self, text: String) {
         *self.no_primary_reason.lock() = text;
     }
 
     fn found(&self, primary: Primary) {
         tracing::debug!(name = primary.name, address = primary.address, timeline = primary.timeline, "primary found");
+        self.log_change(&primary.name, &primary.address);
+        self.choose(primary);
+    }
+
+    /// Sends the calls for the primary to this node.
+    fn choose(&self, primary: Primary) {
         self.note_primary_confirmed();
         self.view.send_modify(|view| *view = View::of(view.epoch + 1, Some(primary)));
     }
@@ -313,12 +357,13 @@ mod tests {
     use understudy_api::convert;
 
     use super::*;
-    use crate::Security;
+    use crate::{Builder, Security};
 
     #[tokio::test(start_paused = true)]
     async fn a_primary_that_was_just_found_is_doubted_before_the_earliest_failover() {
         let (address, options) = ("127.0.0.1:1".to_owned(), Options::default());
-        let locator = Locator::new(Nodes::new(vec![address.clone()], &options, Security::new()).unwrap(), &options);
+        let builder = Builder::new([address.clone()], options.clone(), Security::new()).unwrap();
+        let locator = Locator::new(Nodes::new(&builder).unwrap(), &options);
         let shortest = Some(convert::duration_from_millis(250));
         let adaptive_timeout = Some(v1::AdaptiveTimeoutStatus { shortest, ..Default::default() });
         locator.lock_timeout().learn(&v1::StatusResponse { adaptive_timeout, ..Default::default() });

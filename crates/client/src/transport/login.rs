@@ -11,6 +11,7 @@
 //! works with credentials that the cluster does not need or know yet. A refusal is remembered for its node only, because that
 //! node may be behind the others.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use understudy_api::v1::access_client::AccessClient;
 use zeroize::Zeroizing;
 
 use crate::options::Options;
+use crate::security::read_password;
 use crate::transport::classify::{classify, is_answer};
 
 /// A refused password is not sent to the same node again for this time. It is also the pause between two failed renewals.
@@ -51,6 +53,8 @@ pub(crate) fn bearer(token: &str) -> Option<HeaderValue> {
 pub(crate) struct Account {
     user: String,
     password: Mutex<Zeroizing<String>>,
+    /// Is read again after a refusal, because the password may have been changed.
+    file: Option<PathBuf>,
     token: Mutex<Option<Token>>,
     /// Logins that ended before this moment say nothing about the next one.
     forgotten_at: Mutex<Instant>,
@@ -89,12 +93,13 @@ impl Held {
 }
 
 impl Account {
-    pub(crate) fn new(user: String, password: Zeroizing<String>, options: &Options) -> Self {
+    pub(crate) fn new(user: String, password: Zeroizing<String>, file: Option<PathBuf>, options: &Options) -> Self {
         let (password, attempt_timeout) = (Mutex::new(password), options.attempt_timeout.max(ANSWER_TIME_MIN));
         let forgotten_at = Mutex::new(Instant::now());
         Self {
             user,
             password,
+            file,
             token: Mutex::default(),
             forgotten_at,
             turn: tokio::sync::Mutex::default(),
@@ -114,6 +119,19 @@ impl Account {
     /// Makes the next request without a token log in first, because the cluster may know the password by now.
     pub(crate) fn forget_refusals(&self) {
         *self.forgotten_at.lock() = Instant::now();
+    }
+
+    /// Returns whether the file has another password now.
+    async fn read_file_again(&self) -> bool {
+        let Some(file) = self.file.clone() else { return false };
+        match tokio::task::spawn_blocking(move || read_password(&file)).await {
+            Ok(Ok(password)) => std::mem::replace(&mut *self.password.lock(), password.clone()) != password,
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "cannot read the password file again; using the earlier password");
+                false
+            }
+            Err(_) => false,
+        }
     }
 
     fn valid_token(&self) -> Option<Token> {
@@ -136,6 +154,11 @@ impl Account {
         let end = Instant::now() + LOGIN_TIME;
         loop {
             let result = self.buy_token(&mut node, held, end.saturating_duration_since(Instant::now())).await;
+            let is_wrong = result.as_ref().is_err_and(|status| status.code() == Code::Unauthenticated);
+            if is_wrong && self.read_file_again().await {
+                continue;
+            }
+
             let pause = result.as_ref().err().map_or(Duration::ZERO, |status| classify(status).retry_after);
             if !is_needed || pause.is_zero() || Instant::now() + pause >= end {
                 return Outcome::of(result, is_needed);

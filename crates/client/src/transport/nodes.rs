@@ -25,9 +25,9 @@ use understudy_api::v1::cluster_client::ClusterClient;
 use understudy_api::v1::kv_client::KvClient;
 use understudy_net::{Dialer, Tuning, dial};
 
+use crate::client::Builder;
 use crate::error::ClientError;
-use crate::options::{EndpointError, Options, parse_endpoint};
-use crate::security::Security;
+use crate::options::{EndpointError, parse_endpoint};
 use crate::streams::watch::links::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, WatchLinks};
 use crate::transport::detour::{Detour, Gateways};
 use crate::transport::link::{Credentials, Link};
@@ -70,19 +70,9 @@ struct Inner {
 }
 
 impl Nodes {
-    /// Knows `endpoints`, which must not be empty. Makes no connection yet.
-    pub(crate) fn new(mut endpoints: Vec<String>, options: &Options, security: Security) -> Result<Self, ClientError> {
-        let security = security.take_schemes(&mut endpoints)?;
-        let mut seeds: Vec<String> = Vec::with_capacity(endpoints.len());
-        for text in &endpoints {
-            let address = parse_endpoint(text)?;
-            if !seeds.contains(&address) {
-                seeds.push(address);
-            }
-        }
-        if seeds.is_empty() {
-            return Err(EndpointError { text: String::new() }.into());
-        }
+    /// Makes no connection yet.
+    pub(crate) fn new(builder: &Builder) -> Result<Self, ClientError> {
+        let Builder { seeds, options, security, tls, discovers } = builder;
         let tuning = Tuning {
             connect_timeout: options.connect_timeout,
             ping_interval: PING_INTERVAL,
@@ -91,9 +81,19 @@ impl Nodes {
             sends_progress_pings: true,
             unacknowledged_max: Some(UNACKNOWLEDGED_MAX),
         };
-        let (dialer, credentials) = (security.dialer()?, Credentials::new(security, options)?);
-        let connector = Arc::new(Connector { dialer, tuning, credentials });
-        Ok(Self { seeds, connector, gateways: Arc::default(), inner: Mutex::default() })
+        let dialer = tls.as_ref().map_or_else(Dialer::default, |tls| Dialer::default().with_client_tls(tls.unshared()));
+        let credentials = Credentials::new(security.clone(), options)?;
+        let connector = Arc::new(Connector { dialer, tuning, credentials, discovers: *discovers });
+        Ok(Self { seeds: seeds.clone(), connector, gateways: Arc::default(), inner: Mutex::default() })
+    }
+
+    /// See [`Builder::discover`].
+    pub(crate) fn discovers(&self) -> bool {
+        self.connector.discovers
+    }
+
+    pub(crate) fn may_use(&self, address: &str) -> bool {
+        self.discovers() || self.is_seed(address)
     }
 
     pub(crate) fn connect_timeout(&self) -> Duration {
@@ -112,7 +112,9 @@ impl Nodes {
     /// Every known address, each once.
     pub(crate) fn addresses(&self) -> BTreeSet<String> {
         let mut all: BTreeSet<String> = self.seeds.iter().cloned().collect();
-        all.extend(self.inner.lock().learnt.iter().cloned());
+        if self.discovers() {
+            all.extend(self.inner.lock().learnt.iter().cloned());
+        }
         all
     }
 
@@ -189,6 +191,11 @@ impl Nodes {
         self.inner.lock().watch_links.entry(address.to_owned()).or_default().take(open)
     }
 
+    /// How many watches and large answers use the node at `address`.
+    pub(crate) fn watches_at(&self, address: &str) -> usize {
+        self.inner.lock().watch_links.get(address).map_or(0, WatchLinks::users)
+    }
+
     /// A connection that no other call shares, with these flow-control windows.
     pub(crate) fn new_link(
         &self,
@@ -227,11 +234,12 @@ struct Connector {
     dialer: Dialer,
     tuning: Tuning,
     credentials: Credentials,
+    discovers: bool,
 }
 
 impl Connector {
     fn open(&self, address: &str, purpose: Purpose, detour: Option<Detour>) -> Result<Link, EndpointError> {
-        let Self { dialer, tuning, credentials } = self;
+        let Self { dialer, tuning, credentials, discovers } = self;
         let channel = || {
             let channel = match purpose {
                 Purpose::Calls => {
@@ -245,7 +253,7 @@ impl Connector {
         };
 
         let urgent = matches!(purpose, Purpose::Calls).then(channel).transpose()?;
-        Ok(Link::new(channel()?, urgent, address, credentials, detour))
+        Ok(Link::new(channel()?, urgent, address, credentials, detour, !discovers))
     }
 }
 
@@ -269,10 +277,10 @@ pub(crate) fn access(link: Link) -> AccessClient<Link> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Options, Security};
 
     fn nodes(endpoints: &[&str]) -> Nodes {
-        let endpoints: Vec<String> = endpoints.iter().map(|&text| text.to_owned()).collect();
-        Nodes::new(endpoints, &Options::default(), Security::new()).expect("endpoints")
+        Nodes::new(&Builder::new(endpoints.iter().copied(), Options::default(), Security::new()).unwrap()).unwrap()
     }
 
     fn known(nodes: &Nodes) -> Vec<String> {
@@ -293,6 +301,6 @@ mod tests {
 
     #[test]
     fn no_endpoint_is_refused() {
-        assert!(Nodes::new(Vec::new(), &Options::default(), Security::new()).is_err());
+        assert!(Builder::new([""; 0], Options::default(), Security::new()).is_err());
     }
 }

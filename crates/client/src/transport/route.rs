@@ -8,22 +8,22 @@
 //! another node has become the primary. If so, a second attempt races the first. The race is safe because a commit
 //! carries its request id, and a read changes nothing. Each node has at most one attempt in flight.
 //!
-//! The servers forget a request id after `request_id_retention`, an hour by default, and would then make the commit
-//! again. Therefore a commit is not sent again later than [`RESEND_TIME`] after the first attempt that may have taken
-//! effect.
+//! [`super::resend`] limits the time for which a write is repeated.
 
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
-use understudy_api::error::RpcError;
+use understudy_api::error::{Reason, RpcError};
 use understudy_types::{Backoff, Position, WatchReceiverExt};
 
+use crate::error::{Error, misuse, two_clusters};
 use crate::transport::call::Attempt;
 use crate::transport::classify::{FailedAttempt, Next, classify, is_fenced, timed_out};
 use crate::transport::link::Link;
-use crate::transport::locate::{Locator, Primary, View};
+use crate::transport::locate::{CLOSED, Locator, Primary, View};
+use crate::transport::resend::SentAt;
 
 /// The pauses between failed attempts.
 const BACKOFF: Backoff = Backoff::from_millis(10, PAUSE_MS_MAX).growing_by_half();
@@ -36,21 +36,62 @@ const SUSPECT_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest time by which a server stops waiting before the deadline, so that its error arrives in time. The margin
 /// is a tenth of the timeout if that is less.
 const ANSWER_MARGIN: Duration = Duration::from_millis(250);
-/// How long a commit may be sent again after an attempt that may have taken effect. This time is much less than the
-/// default of `request_id_retention`, because a request may be delayed on its way.
-pub(crate) const RESEND_TIME: Duration = Duration::from_secs(5 * 60);
+/// A node waits this long for the position of a read.
+const POSITION_WAIT: Duration = Duration::from_secs(10);
+
+/// Decides for how long a call is repeated.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum CallKind {
+    /// Repeated until the deadline, unless [`missing_position`] ends it.
+    Read,
+    /// Any other call that changes nothing.
+    Query,
+    /// Has the first attempt of an earlier call, if that may have made the write.
+    Write(Option<SentAt>),
+}
+
+impl CallKind {
+    fn sent_earlier(self) -> Option<SentAt> {
+        match self {
+            Self::Write(sent_at) => sent_at,
+            Self::Read | Self::Query => None,
+        }
+    }
+}
 
 /// Why a call has given up.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Failure {
     /// The final refusal. `None` if the time has run out, or if no node can be reached.
     pub(crate) rejected: Option<RpcError>,
+    /// The refusal of the last attempt, although a retry might have succeeded.
+    pub(crate) last_refusal: Option<RpcError>,
     /// Whether an attempt may have taken effect, or may still do so.
     pub(crate) maybe_applied: bool,
     /// The result of the last attempts, in words.
     pub(crate) why: String,
     /// The position of a commit whose outcome is unknown, if a node reported it.
     pub(crate) position: Option<Position>,
+}
+
+impl Failure {
+    /// The error of the last attempt, whatever became of earlier ones.
+    pub(crate) fn into_error(self) -> Error {
+        match self.rejected {
+            Some(error) if error.reason.may_have_taken_effect() => Error::unavailable(self.why, Some(error)),
+            Some(error) => Error::refused(error),
+            None => Error::unavailable(self.why, self.last_refusal),
+        }
+    }
+}
+
+/// Ends a read that began at `began`, and that the primary has refused. A position that even the primary does not reach
+/// within one wait is almost certainly garbled, and no other node can have it.
+pub(crate) fn missing_position(refusal: Option<&RpcError>, began: Instant) -> Option<String> {
+    let refusal = refusal.filter(|refusal| refusal.reason == Reason::PositionNotReached)?;
+    let problem = refusal.message.split(';').next().unwrap_or_default();
+    let advice = "that node is the primary, so check the position or the token";
+    (began.elapsed() >= POSITION_WAIT).then(|| format!("{problem}; {advice}"))
 }
 
 /// Where and when an attempt was sent.
@@ -72,32 +113,53 @@ struct NodeKey {
 
 /// What the attempts of one call have shown so far, and when the next attempt may begin.
 struct RetryState {
+    kind: CallKind,
+    began: Instant,
+    deadline: Instant,
     /// The nodes that have not answered their attempt yet, oldest first.
     in_flight: Vec<NodeKey>,
     last_error: Option<String>,
+    last_refusal: Option<RpcError>,
     /// Whether a failed attempt may have taken effect.
     maybe_applied: bool,
+    /// The first attempt of a write that is in flight, or may have taken effect.
+    sent_at: Option<SentAt>,
     /// The position of the commit, if a node has reported one.
     position: Option<Position>,
     redirects: u32,
     backoff: Backoff,
     /// The earliest start of the next attempt.
     not_before: Instant,
-    /// The latest start of an attempt. This is the deadline, unless an attempt may have taken effect.
-    send_until: Instant,
 }
 
 impl RetryState {
-    fn new(began: Instant, deadline: Instant) -> Self {
+    fn new(kind: CallKind, deadline: Instant) -> Self {
+        let began = Instant::now();
         Self {
+            kind,
+            began,
+            deadline,
             in_flight: Vec::new(),
             last_error: None,
+            last_refusal: None,
             maybe_applied: false,
+            sent_at: kind.sent_earlier(),
             position: None,
             redirects: 0,
             backoff: BACKOFF,
             not_before: began,
-            send_until: deadline,
+        }
+    }
+
+    /// The latest start of an attempt. This is the deadline, unless a write may have taken effect.
+    fn send_until(&self) -> Instant {
+        self.sent_at.map_or(self.deadline, |sent_at| sent_at.resend_until().min(self.deadline))
+    }
+
+    fn record_attempt(&mut self, node: NodeKey) {
+        self.in_flight.push(node);
+        if matches!(self.kind, CallKind::Write(_)) {
+            self.sent_at.get_or_insert_with(SentAt::now);
         }
     }
 
@@ -106,6 +168,12 @@ impl RetryState {
         self.maybe_applied |= failed.maybe_applied;
         self.position = failed.position.or(self.position);
         self.last_error = Some(format!("{address}: {}", failed.why));
+        self.last_refusal.clone_from(&failed.refusal);
+
+        // No attempt can have taken effect, so the resend time begins anew with the next attempt.
+        if self.in_flight.is_empty() && !self.maybe_applied {
+            self.sent_at = self.kind.sent_earlier();
+        }
 
         let pause_ms_max = if failed.next == Next::Pause { QUEUE_PAUSE_MS_MAX } else { PAUSE_MS_MAX };
         self.backoff.set_max_millis(pause_ms_max);
@@ -113,85 +181,104 @@ impl RetryState {
     }
 
     /// Ends the call. An attempt that is still in flight may yet take effect.
-    fn into_failure(self, rejected: Option<RpcError>, locator: &Locator) -> Failure {
-        let why = match (self.in_flight.first(), self.last_error) {
-            (Some(node), Some(last_error)) => format!("{} did not answer; last error: {last_error}", node.name),
-            (Some(node), None) => format!("{} did not answer", node.name),
-            (None, Some(last_error)) => last_error,
-            (None, None) => locator.no_primary_reason(),
-        };
+    fn into_failure(self, rejected: Option<RpcError>, why: String) -> Failure {
         let maybe_applied = self.maybe_applied || !self.in_flight.is_empty();
-        Failure { rejected, maybe_applied, why, position: self.position }
+        let Self { last_refusal, position, .. } = self;
+        Failure { rejected, last_refusal, maybe_applied, why, position }
     }
 
-    /// Ends the call because no node can be reached. The error of a failed attempt takes precedence over `reason`.
-    fn into_unreachable(self, reason: String) -> Failure {
-        let why = self.last_error.unwrap_or(reason);
-        let maybe_applied = self.maybe_applied || !self.in_flight.is_empty();
-        Failure { rejected: None, maybe_applied, why, position: self.position }
+    /// Ends the call with a refusal that no attempt has got.
+    fn into_refusal(self, refusal: RpcError) -> Failure {
+        let why = refusal.message.clone();
+        self.into_failure(Some(refusal), why)
+    }
+
+    /// Ends the call because its time is over.
+    fn into_timeout(self, locator: &Locator) -> Failure {
+        let why = self.obstacle(locator);
+        let limit = self.deadline.duration_since(self.began);
+        let mut failure = self.into_failure(None, why);
+        if !failure.maybe_applied {
+            failure.why = format!("no node accepted the request within {limit:.0?}: {}", failure.why);
+        }
+        failure
+    }
+
+    /// What has kept the call from succeeding. While no primary is known, the last attempt may be long ago.
+    fn obstacle(&self, locator: &Locator) -> String {
+        let present = match self.in_flight.first() {
+            Some(node) => Some(format!("{} did not answer", node.name)),
+            None => locator.why_no_primary(),
+        };
+        match (present, self.last_error.clone()) {
+            (Some(present), Some(last)) if last.contains(&present) => last,
+            (Some(present), Some(last)) => format!("{present}; last error: {last}"),
+            (Some(why), None) | (None, Some(why)) => why,
+            (None, None) => locator.no_primary_reason(),
+        }
     }
 }
 
 /// Makes attempts until one succeeds, one is refused permanently, or the deadline has passed.
 ///
-/// `send` makes one attempt, and gets a connection to the primary and the remaining time. No attempt begins later than
-/// `resend_time` after one that may have taken effect.
+/// `send` makes one attempt, and gets a connection to the primary and the remaining time.
 pub(crate) async fn route<T, F>(
     locator: &Locator,
     attempt_timeout: Duration,
     deadline: Instant,
-    resend_time: Duration,
+    kind: CallKind,
     send: F,
 ) -> Result<T, Failure>
 where
     F: Fn(Link, Duration) -> Attempt<T>,
 {
-    if locator.is_fenced() {
-        // A fenced primary still answers some calls, so there may never be an error that starts the search for its
-        // successor.
+    if locator.may_miss_change() {
         locator.suspect();
     }
 
     let mut views = locator.subscribe();
     let mut attempts = FuturesUnordered::new();
-    let began = Instant::now();
-    let mut retry = RetryState::new(began, deadline);
+    let mut retry = RetryState::new(kind, deadline);
+    let began = retry.began;
     let mut suspect_at = began + attempt_timeout;
 
     loop {
         // Give up if the locator has found a problem that no retry solves. A denial or an unreachable cluster counts
         // only if it was seen after this call began.
         let View { epoch, primary, unreachable, denied } = views.get_and_update();
+        if locator.is_closed() {
+            return Err(retry.into_refusal(misuse(CLOSED)));
+        }
         if let Some(conflict) = locator.conflict(deadline).await {
-            return Err(retry.into_failure(Some(RpcError::invalid_argument(conflict)), locator));
+            return Err(retry.into_refusal(two_clusters(conflict)));
         }
         if let Some((seen_at, denial)) = denied
             && seen_at >= began
         {
-            retry.last_error = Some(denial.message.clone());
-            return Err(retry.into_failure(Some(denial), locator));
+            return Err(retry.into_refusal(denial));
         }
         if let Some((seen_at, reason)) = unreachable
             && seen_at >= began
         {
-            return Err(retry.into_unreachable(reason));
+            let why = retry.last_error.take().unwrap_or(reason);
+            return Err(retry.into_failure(None, why));
         }
 
         // Begin an attempt if one is due. Without a usable primary, start the search for one.
         let cluster_moves = locator.moves();
-        let is_paused = Instant::now() < retry.not_before;
-        let is_too_late = Instant::now() >= retry.send_until;
+        let send_until = retry.send_until();
+        let now = Instant::now();
+        let is_paused = now < retry.not_before;
         if let Some(Primary { name, address, .. }) = primary {
             let node = NodeKey { name, cluster_moves };
-            if !is_paused && !is_too_late && !retry.in_flight.contains(&node) {
+            if !is_paused && now < send_until && !retry.in_flight.contains(&node) {
                 match locator.nodes.link(&address) {
                     Ok(link) => {
-                        retry.in_flight.push(node.clone());
-                        suspect_at = locator.suspect_at(Instant::now(), attempt_timeout);
-                        retry.send_until = retry.send_until.min(Instant::now() + resend_time);
+                        retry.record_attempt(node.clone());
+                        suspect_at = locator.suspect_at(now, attempt_timeout);
 
-                        let answer = send(link, deadline.saturating_duration_since(Instant::now()));
-                        let target = Target { epoch, node, address, sent_at: Instant::now() };
+                        let answer = send(link, deadline.saturating_duration_since(now));
+                        let target = Target { epoch, node, address, sent_at: now };
                         attempts.push(async move { (target, answer.await) });
                     }
                     Err(_) => locator.lost(epoch),
@@ -202,7 +289,7 @@ where
         }
 
         // An attempt in flight may answer until the deadline, even if no further attempt may begin.
-        let give_up_at = if attempts.is_empty() { retry.send_until } else { deadline };
+        let give_up_at = if attempts.is_empty() { send_until } else { deadline };
         tokio::select! {
             biased;
             Some((target, answer)) = attempts.next(), if !attempts.is_empty() => {
@@ -211,18 +298,16 @@ where
                     Ok(value) => return Ok(value),
                     Err(status) => status,
                 };
-                if let Some(rejected) = handle_failure(locator, &mut retry, target, &status, deadline) {
-                    return Err(retry.into_failure(Some(rejected), locator));
+                match handle_failure(locator, &mut retry, target, &status) {
+                    Decision::Retry => {}
+                    Decision::Reject(refusal) => {
+                        let why = retry.last_error.take().unwrap_or_default();
+                        return Err(retry.into_failure(Some(refusal), why));
+                    }
+                    Decision::GiveUp(why) => return Err(retry.into_failure(None, why)),
                 }
             }
-            () = sleep_until(give_up_at) => {
-                let mut failure = retry.into_failure(None, locator);
-                if !failure.maybe_applied {
-                    let limit = deadline.duration_since(began);
-                    failure.why = format!("no node accepted the request within {limit:.0?}: {}", failure.why);
-                }
-                return Err(failure);
-            }
+            () = sleep_until(give_up_at) => return Err(retry.into_timeout(locator)),
             changed = views.changed() => changed.expect("the locator outlives the calls"),
             () = sleep_until(retry.not_before), if is_paused => {}
             () = sleep_until(suspect_at), if !attempts.is_empty() => {
@@ -233,15 +318,17 @@ where
     }
 }
 
-/// Tells the locator what a failed attempt has shown, and schedules the next attempt. Returns the refusal if the call
-/// must give up.
-fn handle_failure(
-    locator: &Locator,
-    retry: &mut RetryState,
-    target: Target,
-    status: &Status,
-    deadline: Instant,
-) -> Option<RpcError> {
+/// What follows a failed attempt.
+enum Decision {
+    Retry,
+    Reject(RpcError),
+    /// Waiting for the deadline would not help, for this reason.
+    GiveUp(String),
+}
+
+/// Tells the locator what a failed attempt has shown, and schedules the next attempt.
+fn handle_failure(locator: &Locator, retry: &mut RetryState, target: Target, status: &Status) -> Decision {
+    let deadline = retry.deadline;
     let Target { epoch, address, sent_at, .. } = target;
     if is_fenced(status) {
         locator.note_fenced(&address);
@@ -260,8 +347,17 @@ fn handle_failure(
     tracing::debug!(address, why = failed.why, maybe_applied = failed.maybe_applied, "an attempt failed");
     retry.record_failure(&failed, &address);
 
+    if matches!(retry.kind, CallKind::Read)
+        && let Some(why) = missing_position(failed.refusal.as_ref(), retry.began)
+    {
+        return Decision::GiveUp(format!("{address}: {why}"));
+    }
+    if !failed.retry_after.is_zero() && retry.not_before >= deadline && retry.in_flight.is_empty() {
+        return Decision::GiveUp(format!("{address}: {}", failed.why));
+    }
+
     match failed.next {
-        Next::Reject(error) => return Some(error),
+        Next::Reject(error) => return Decision::Reject(error),
         Next::Redirect { name, address: primary_address } => {
             // The first redirect is followed at once. Later ones are delayed, in case nodes redirect to each other in a
             // circle.
@@ -278,11 +374,7 @@ fn handle_failure(
     if is_last_attempt {
         retry.not_before = deadline;
     }
-    // No attempt can have taken effect, so the resend time begins anew with the next attempt.
-    if retry.in_flight.is_empty() && !retry.maybe_applied {
-        retry.send_until = deadline;
-    }
-    None
+    Decision::Retry
 }
 
 /// Whether an answer that arrives at `now` lies within the [margin](ANSWER_MARGIN) of the server, which has then waited
@@ -295,6 +387,18 @@ fn is_answer_to_deadline(sent_at: Instant, now: Instant, deadline: Instant) -> b
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_suspension_counts_against_the_time_for_repeating_a_write() {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        let after = |seconds| {
+            let sent_at = SentAt::before_suspension(Duration::from_secs(seconds));
+            RetryState::new(CallKind::Write(Some(sent_at)), deadline).send_until()
+        };
+
+        assert_eq!(after(60), deadline);
+        assert_eq!(after(3_600), Instant::now());
+    }
 
     #[test]
     fn only_an_answer_within_the_margin_of_the_server_ends_the_attempts() {

@@ -25,11 +25,12 @@ use tokio::time::{Instant, sleep_until, timeout};
 use understudy_api::v1::{self, MemberRole, MemberState};
 use understudy_types::WatchExt;
 
-use crate::error::ClientError;
+use crate::error::{Error, misuse, two_clusters};
 use crate::kv::read::ReadPreference;
 use crate::options::{EndpointError, Options};
 use crate::transport::call::Attempt;
-use crate::transport::locate::Locator;
+use crate::transport::locate::{CLOSED, Locator};
+use crate::transport::route::missing_position;
 use progress::ReadRounds;
 pub(crate) use progress::ReadTarget;
 
@@ -173,22 +174,26 @@ impl Spread {
         preference: ReadPreference,
         wanted: ReadTarget,
         send: F,
-    ) -> Result<T, ClientError>
+    ) -> Result<T, Error>
     where
         F: Fn(&str, Duration) -> Result<Attempt<T>, EndpointError>,
     {
-        let deadline = Instant::now() + options.deadline;
+        let began = Instant::now();
+        let deadline = began + options.deadline;
         let mut attempts = FuturesUnordered::new();
         let mut progress = ReadRounds::new(wanted);
         let mut next_at = Instant::now();
         loop {
+            if locator.is_closed() {
+                return Err(misuse(CLOSED).into());
+            }
             if Instant::now() >= next_at {
                 if progress.left.is_empty() {
                     progress.begin_round(self.candidates(locator, options, preference).await);
                     let moves = locator.moves();
                     // The list may just have shown a second cluster.
                     if let Some(conflict) = locator.conflict(deadline).await {
-                        return Err(ClientError::Invalid { message: conflict });
+                        return Err(two_clusters(conflict).into());
                     }
                     if moves != locator.moves() {
                         progress.left.clear();
@@ -211,6 +216,11 @@ impl Spread {
                     };
                     let is_latest = progress.waiting.last() == Some(&address);
                     progress.note_failure(&address, &status)?;
+                    if let Some(why) = missing_position(progress.last_refusal.as_ref(), began)
+                        && self.is_primary(locator, &address)
+                    {
+                        return Err(Error::unavailable(format!("{address}: {why}"), progress.last_refusal));
+                    }
                     if is_latest {
                         let pause = PAUSE.max(progress.retry_after.unwrap_or_default());
                         next_at = Instant::now() + if progress.left.is_empty() { pause } else { Duration::ZERO };
@@ -218,7 +228,7 @@ impl Spread {
                     tracing::debug!(address, why = progress.why(), "a node did not answer the read");
                     self.avoid(address);
                     if progress.is_unreachable() && locator.fails_if_unreachable() {
-                        return Err(ClientError::Unavailable { why: progress.why() });
+                        return Err(progress.into_error());
                     }
                 }
                 () = sleep_until(next_at.min(deadline)) => {
@@ -228,9 +238,14 @@ impl Spread {
                 }
             }
             if Instant::now() >= deadline {
-                return Err(ClientError::Unavailable { why: progress.why() });
+                return Err(progress.into_error());
             }
         }
+    }
+
+    fn is_primary(&self, locator: &Locator, address: &str) -> bool {
+        let primary = self.roster.with(|roster| roster.readers.iter().find(|reader| reader.is_primary).cloned());
+        primary.and_then(|primary| locator.reached(&primary.name)).is_some_and(|reached| reached == address)
     }
 
     pub(crate) fn avoid(&self, address: String) {
@@ -284,7 +299,10 @@ impl Spread {
         let seeds = seeds.iter().filter(|seed| !answered.contains(*seed) && !delayed.contains(*seed));
         order.extend(seeds.cloned().chain(unreached));
         let mut seen = BTreeSet::new();
-        order.retain(|address| seen.insert(address.clone()));
+        order.retain(|address| locator.nodes.may_use(address) && seen.insert(address.clone()));
+        if order.is_empty() {
+            order = rotated(locator.nodes.seeds().to_vec(), turn);
+        }
         let now = Instant::now();
         let avoided = self.avoided.lock();
         // The sort is stable: avoided addresses move to the end and keep their order.

@@ -33,6 +33,14 @@ impl ClientTls {
         Ok(Self { shared: Arc::new(Shared { files, loaded: Mutex::new((contents, config)) }) })
     }
 
+    /// A copy that shares no lock with this one, and is made without reading the files. The child of a fork can use it.
+    #[must_use]
+    pub fn unshared(&self) -> Self {
+        gather_entropy();
+        let loaded = Mutex::new(self.shared.loaded.lock().clone());
+        Self { shared: Arc::new(Shared { files: self.shared.files.clone(), loaded }) }
+    }
+
     /// Blocks while it reads the files. If they cannot be used at the moment, the earlier ones apply.
     pub(super) fn config(&self) -> Arc<ClientConfig> {
         let mut loaded = self.shared.loaded.lock();
@@ -68,10 +76,14 @@ fn build(contents: &Contents) -> Result<Arc<ClientConfig>, TlsError> {
     Ok(dialing(builder.build().map_err(|error| contents.unusable(&error))?, identity))
 }
 
-pub(super) fn dialing(verifier: Arc<dyn ServerCertVerifier>, identity: Option<CertifiedKey>) -> Arc<ClientConfig> {
-    // The first random number of a process costs about 100 ms of CPU time, which must not count against the timeout of a call.
-    // After a failure, the handshake reports it.
+/// The first random number of a process costs about 100 ms of CPU time, which must not count against the timeout of a call.
+/// After a failure, the handshake reports it.
+fn gather_entropy() {
     provider().secure_random.fill(&mut [0]).ok();
+}
+
+pub(super) fn dialing(verifier: Arc<dyn ServerCertVerifier>, identity: Option<CertifiedKey>) -> Arc<ClientConfig> {
+    gather_entropy();
 
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.expect("the provider has TLS 1.2 and 1.3");

@@ -20,7 +20,7 @@ use super::{ServerFiles, TlsError, TlsFiles, provider};
 const DER_SEQUENCE: u8 = 0x30;
 
 /// The bytes of all files. Changes are found by comparing these, so it does not matter how a file was replaced.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct Contents {
     pub cert: Option<Content>,
     key: Option<Content>,
@@ -28,7 +28,7 @@ pub(super) struct Contents {
     pub crl: Option<Content>,
 }
 
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct Content {
     path: PathBuf,
     bytes: Zeroizing<Vec<u8>>,

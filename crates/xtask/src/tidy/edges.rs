@@ -128,7 +128,21 @@ const FENCED: [(&str, &[&str]); 6] = [
     // The store keeps the data in RocksDB, and raft its log.
     ("rocksdb", &["store", "raft"]),
     // The fronts encode the messages of watches themselves. The tests compare the descriptors of the API with the released ones.
-    ("prost", &["api", "etcd-api", "etcd-snapshot", "server", "cluster-tests", "front", "benches", "etcd"]),
+    (
+        "prost",
+        &[
+            "api",
+            "etcd-api",
+            "etcd-snapshot",
+            "server",
+            "cluster-tests",
+            "front",
+            "benches",
+            "etcd",
+            "client",
+            "python",
+        ],
+    ),
     ("anyhow", &["cli", "sim", "testkit", "xtask", "cluster-tests", "benches"]),
     ("etcd-client", &["cluster-tests"]),
     ("tokio-postgres", &["benches"]),

@@ -8,9 +8,9 @@ use tokio::time::timeout;
 use understudy_api::v1;
 use understudy_types::{Position, SessionToken};
 
-use super::{Step, StepResult, Txn, TxnOutcome};
+use super::{Step, StepResult, Txn, TxnOutcome, check_txn};
 use crate::client::Client;
-use crate::error::ClientError;
+use crate::error::{ClientError, Error};
 use crate::kv::keys::{Keys, check_keys};
 use crate::kv::read::{ReadOptions, parse_token};
 use crate::kv::scan::Scan;
@@ -63,27 +63,25 @@ impl Client {
     /// As [`Client::commit`], or as [`Client::read`] if no step can write. [`ClientError::Aborted`] when the data does
     /// not allow a step: see [`ClientError::reason`].
     pub async fn txn(&self, txn: Txn) -> Result<TxnOutcome, ClientError> {
+        Ok(self.run_txn(txn).await?)
+    }
+
+    pub(crate) async fn run_txn(&self, txn: Txn) -> Result<TxnOutcome, Error> {
         let request_id = txn.delivery.request_id;
         Ok(TxnOutcome::from_wire(self.send_txn(txn).await?, request_id))
     }
 
-    pub(crate) async fn send_txn(&self, txn: Txn) -> Result<v1::TxnResponse, ClientError> {
-        txn.check()?;
-        let can_write = txn.can_write();
+    pub(crate) async fn send_txn(&self, txn: Txn) -> Result<v1::TxnResponse, Error> {
+        if txn.can_write() {
+            return self.send(txn.into_write()?).await;
+        }
+
         let Txn { body, delivery, options } = txn;
-        let mut request = v1::TxnRequest { txn: Some(body), ..v1::TxnRequest::default() };
-        if can_write {
-            request.request_id = delivery.id_to_wire();
-            request.durability = delivery.level_to_wire(self.options().durability);
-        } else {
-            request.options = Some(options.to_wire());
-        }
-        let request = Arc::new(request);
+        check_txn(&body)?;
+        let request =
+            Arc::new(v1::TxnRequest { txn: Some(body), options: Some(options.to_wire()), ..Default::default() });
         let send = move |link, left| txn_at(link, Arc::clone(&request), left);
-        match can_write {
-            true => self.write(delivery, send).await,
-            false => self.read_within(delivery.deadline.unwrap_or(self.options().deadline), options, send).await,
-        }
+        self.read_within(delivery.deadline.unwrap_or(self.options().deadline), options, send).await
     }
 
     /// Reads up to 10,000 keys at one position, in one call.
@@ -95,7 +93,11 @@ impl Client {
         keys: impl IntoIterator<Item: Into<Bytes>>,
         options: ReadOptions,
     ) -> Result<ManyValues, ClientError> {
-        let TxnOutcome { results, position, token, .. } = self.txn(gets_of(keys).read(options)).await?;
+        Ok(self.read_keys(keys.into_iter().map(Into::into).collect(), options).await?)
+    }
+
+    pub(crate) async fn read_keys(&self, keys: Vec<Bytes>, options: ReadOptions) -> Result<ManyValues, Error> {
+        let TxnOutcome { results, position, token, .. } = self.run_txn(gets_of(keys).read(options)).await?;
         let values = results.iter().map(|result| result.items().first().map(|item| item.value.clone())).collect();
         Ok(ManyValues { values, position, token })
     }
@@ -167,7 +169,11 @@ impl Client {
     /// # Errors
     /// As [`Client::read`].
     pub async fn count(&self, keys: impl Into<Keys>, options: ReadOptions) -> Result<Counted, ClientError> {
-        let request = v1::CountRequest { keys: Some(keys.into().into()), options: Some(options.to_wire()) };
+        Ok(self.count_keys(keys.into(), options).await?)
+    }
+
+    pub(crate) async fn count_keys(&self, keys: Keys, options: ReadOptions) -> Result<Counted, Error> {
+        let request = v1::CountRequest { keys: Some(keys.into()), options: Some(options.to_wire()) };
         check_keys(request.keys.as_ref())?;
         let send = attempts(request, |link, request| async move { kv(link).count(request).await });
         let v1::CountResponse { count, read_position, token } =

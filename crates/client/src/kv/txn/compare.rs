@@ -24,6 +24,18 @@ pub enum Relation {
 #[must_use]
 pub struct Compare(pub(super) v1::Compare);
 
+impl From<v1::Compare> for Compare {
+    fn from(message: v1::Compare) -> Self {
+        Self(message)
+    }
+}
+
+impl From<Compare> for v1::Compare {
+    fn from(compare: Compare) -> Self {
+        compare.0
+    }
+}
+
 impl Compare {
     /// At least one of the keys exists.
     pub fn exists(keys: impl Into<Keys>) -> Self {

@@ -3,14 +3,12 @@
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
-use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 use understudy_api::error::RpcError;
 use understudy_api::v1;
-use understudy_types::{Backoff, Position, WatchExt, WatchReceiverExt};
+use understudy_types::{Backoff, Position};
 
-use super::ConsumeStream;
+use super::{Confirmer, ConsumeStream};
 use crate::call_error::CallError;
 use crate::client::Client;
 use crate::transport::call::position;
@@ -22,14 +20,10 @@ const BACKOFF: Backoff = Backoff::from_millis(10, 1_000);
 /// confirmed position, so it gets again what this one has not confirmed. Dropping the consumer releases the slot.
 pub struct Consumer {
     client: Client,
-    name: String,
     start: v1::ConsumeResponse,
     position: Position,
     messages: BoxStream<'static, Result<v1::ConsumeResponse, CallError>>,
-    /// The position of the last [`Consumer::confirm_later`].
-    to_confirm: watch::Sender<Position>,
-    /// Has at most one task, which ends when a confirmation fails, or after the last one.
-    confirming: JoinSet<Result<(), CallError>>,
+    confirmer: Confirmer,
 }
 
 impl Consumer {
@@ -51,7 +45,12 @@ impl Consumer {
     /// again. The error of a [`Consumer::confirm_later`] comes once. Any other error is final, and every later call
     /// returns it again.
     pub async fn next(&mut self) -> Result<v1::ConsumeResponse, CallError> {
-        self.confirming.try_join_next().and_then(Result::ok).transpose()?;
+        self.confirmer.check()?;
+        self.next_message().await
+    }
+
+    /// Like [`Consumer::next`], but leaves the failures of confirmations to [`Confirmer::check`].
+    pub async fn next_message(&mut self) -> Result<v1::ConsumeResponse, CallError> {
         let message = self.messages.next().await.expect("the stream has no end")?;
         self.position = position(message.position);
         Ok(message)
@@ -67,7 +66,7 @@ impl Consumer {
             let message = format!("cannot confirm {position}: the consumer has only received {}", self.position);
             return std::future::ready(Err(CallError::Refused(RpcError::invalid_argument(message)))).boxed();
         }
-        let request = v1::AdvanceSlotRequest { position: Some(position.into()), ..self.advance_request() };
+        let request = self.confirmer.request(position);
         let client = self.client.clone();
         async move { client.advance_slot(request).await }.boxed()
     }
@@ -75,44 +74,18 @@ impl Consumer {
     /// Confirms all that [`Consumer::next`] has returned, in the background. End with [`Consumer::close`], or a later
     /// consumer may get the last commits again.
     pub fn confirm_later(&mut self) {
-        self.to_confirm.send_replace(self.position);
-        if !self.confirming.is_empty() {
-            return;
-        }
+        self.confirmer.store_later(self.position);
+    }
 
-        let mut positions = self.to_confirm.subscribe();
-        positions.mark_changed();
-        let request = self.advance_request();
-        let client = self.client.clone();
-        self.confirming.spawn(async move {
-            while positions.changed().await.is_ok() {
-                let position = Some(v1::Position::from(positions.get_and_update()));
-                client.advance_slot(v1::AdvanceSlotRequest { position, ..request.clone() }).await?;
-            }
-            Ok(())
-        });
+    pub fn confirmer(&self) -> &Confirmer {
+        &self.confirmer
     }
 
     /// Stores the last [`Consumer::confirm_later`], and returns when the slot is free.
-    pub async fn close(mut self) -> Result<(), CallError> {
-        self.confirming.shutdown().await;
-        let last = self.to_confirm.get();
-        if last != Position::default() {
-            self.confirm(last).await?;
-        }
-
+    pub async fn close(self) -> Result<(), CallError> {
+        self.confirmer.store_last().await?;
         drop(self.messages);
-        let request = v1::ReleaseSlotRequest { name: self.name, consumer: self.start.consumer };
-        self.client.release_slot(request).await.map(drop)
-    }
-
-    fn advance_request(&self) -> v1::AdvanceSlotRequest {
-        v1::AdvanceSlotRequest {
-            name: self.name.clone(),
-            position: None,
-            consumer: self.start.consumer.clone(),
-            system_id: self.start.system_id.clone(),
-        }
+        Ok(self.confirmer.release().await?)
     }
 }
 
@@ -190,14 +163,9 @@ impl Client {
         // The stream owns the call in progress, so that cancelling `next` restarts neither a connection nor a timer.
         let messages = stream::unfold(follower, |mut follower| async move { Some((follower.next().await, follower)) });
         let position = position(start.position);
-        Ok(Consumer {
-            client: self.clone(),
-            name,
-            start,
-            position,
-            messages: messages.boxed(),
-            to_confirm: watch::Sender::default(),
-            confirming: JoinSet::new(),
-        })
+        let (consumer, system_id) = (start.consumer.clone(), start.system_id.clone());
+        let confirmer =
+            Confirmer::new(self.clone(), v1::AdvanceSlotRequest { name, position: None, consumer, system_id });
+        Ok(Consumer { client: self.clone(), start, position, messages: messages.boxed(), confirmer })
     }
 }

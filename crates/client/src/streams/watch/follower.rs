@@ -4,13 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use tokio::time::{Instant, sleep};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
+use tracing::Instrument;
 use understudy_api::v1;
 use understudy_types::{Backoff, Position};
 
+use super::crowd::{LOUD_WATCHES_MAX, Pulse};
 use crate::client::{Client, with_timeout};
-use crate::error::ClientError;
+use crate::error::Error;
 use crate::kv::read::ReadPreference;
 use crate::transport::call::position;
 use crate::transport::classify::{Next, classify, describe};
@@ -23,6 +27,9 @@ use crate::transport::spread::ReadTarget;
 const SILENCE_MIN: Duration = Duration::from_secs(4);
 /// The time doubles up to this while nodes stay silent, because many watches may share a slow connection.
 const SILENCE_MAX: Duration = Duration::from_secs(128);
+/// Asks for progress only after this many seconds.
+const PROGRESS_HEADER: &str = "understudy-watch-progress";
+const QUIET_SECONDS: u64 = 60;
 /// A stream has no backlog if a message takes this long.
 const DRAINED_WAIT: Duration = Duration::from_millis(100);
 /// The pause before a watch continues. It doubles while streams end before their second message.
@@ -35,6 +42,7 @@ pub(super) struct Follower {
     /// Its `after` is the position of the last message.
     request: v1::WatchRequest,
     preference: ReadPreference,
+    may_be_quiet: bool,
     source: Option<Source>,
     silence: Duration,
     backoff: Backoff,
@@ -48,8 +56,27 @@ struct Source {
     address: String,
     messages: Streaming<v1::WatchResponse>,
     last_byte: LastByte,
+    /// `None` unless the watch is quiet.
+    pulse: Option<Arc<Pulse>>,
     /// Occupies a place on the connection.
     _link: Arc<Link>,
+}
+
+impl Source {
+    /// `None` if the node is silent.
+    async fn receive(&mut self, silence_max: Duration) -> Option<Result<Option<v1::WatchResponse>, Status>> {
+        self.last_byte.restart();
+        let Some(pulse) = &self.pulse else {
+            return self.last_byte.wait(silence_max, self.messages.message()).await.ok();
+        };
+
+        let silence_max = silence_max + Duration::from_secs(QUIET_SECONDS);
+        tokio::select! {
+            biased;
+            message = self.last_byte.wait(silence_max, self.messages.message()) => message.ok(),
+            () = pulse.stopped() => self.last_byte.wait(DRAINED_WAIT, self.messages.message()).await.ok(),
+        }
+    }
 }
 
 impl Follower {
@@ -57,7 +84,8 @@ impl Follower {
         client: Client,
         mut request: v1::WatchRequest,
         preference: ReadPreference,
-    ) -> Result<Self, ClientError> {
+        may_be_quiet: bool,
+    ) -> Result<Self, Error> {
         // A standby that lags would begin with changes that the caller has already seen.
         let first = match preference {
             ReadPreference::Any if request.after.is_none() => ReadPreference::Primary,
@@ -66,10 +94,19 @@ impl Follower {
             | ReadPreference::PreferStandby
             | ReadPreference::Endpoints => preference,
         };
-        let (source, start) = open(&client, &request, first).await?;
+        let (source, start) = open(client.clone(), request.clone(), first, may_be_quiet).await?;
         request.after = request.after.or(start);
         let source = Some(source);
-        Ok(Self { client, request, preference, source, silence: SILENCE_MIN, backoff: BACKOFF, refusals: 0 })
+        Ok(Self {
+            client,
+            request,
+            preference,
+            may_be_quiet,
+            source,
+            silence: SILENCE_MIN,
+            backoff: BACKOFF,
+            refusals: 0,
+        })
     }
 
     pub(super) fn position(&self) -> Position {
@@ -77,16 +114,15 @@ impl Follower {
     }
 
     /// The next commit or progress.
-    pub(super) async fn next(&mut self) -> Result<v1::WatchResponse, ClientError> {
+    pub(super) async fn next(&mut self) -> Result<v1::WatchResponse, Error> {
         loop {
             let mut source = match self.source.take() {
                 Some(source) => source,
-                None => open(&self.client, &self.request, self.preference).await?.0,
+                None => self.open_again().await?,
             };
             let asked_at = Instant::now();
-            source.last_byte.restart();
-            let status = match source.last_byte.wait(self.silence, source.messages.message()).await {
-                Ok(Ok(Some(message))) => {
+            let status = match source.receive(self.silence).await {
+                Some(Ok(Some(message))) => {
                     if message.changes.is_empty() {
                         self.client.look_for_move();
                     }
@@ -104,9 +140,9 @@ impl Follower {
                     self.request.after = message.position;
                     return Ok(message);
                 }
-                Ok(Ok(None)) => ended(),
-                Ok(Err(status)) => status,
-                Err(_) => {
+                Some(Ok(None)) => ended(),
+                Some(Err(status)) => status,
+                None => {
                     self.silence = (self.silence * 2).min(SILENCE_MAX);
                     Status::unavailable("the node sends no progress")
                 }
@@ -118,34 +154,56 @@ impl Follower {
             // request, and then fail at the same commit.
             if let Next::Reject(error) = classify(&status).next {
                 self.refusals += 1;
-                if self.refusals == REFUSALS_MAX {
+                if self.refusals >= REFUSALS_MAX {
                     return Err(ReadTarget::Changes.refused(error));
                 }
             }
             sleep(self.backoff.next_pause()).await;
         }
     }
+
+    /// Runs in a task, because a watch that nobody reads must not keep its turn to open.
+    async fn open_again(&self) -> Result<Source, Error> {
+        let mut task = JoinSet::new();
+        let opening = open(self.client.clone(), self.request.clone(), self.preference, self.may_be_quiet);
+        task.spawn(opening.in_current_span());
+        let opened = task.join_next().await.expect("there is a task");
+        Ok(opened.map_err(|error| Error::unavailable(error.to_string(), None))??.0)
+    }
 }
 
 /// Starts a stream at some node, and waits for its first message, which tells where it begins.
 async fn open(
-    client: &Client,
-    request: &v1::WatchRequest,
+    client: Client,
+    request: v1::WatchRequest,
     preference: ReadPreference,
-) -> Result<(Source, Option<v1::Position>), ClientError> {
+    may_be_quiet: bool,
+) -> Result<(Source, Option<v1::Position>), Error> {
+    let began = Instant::now();
+    let deadline = client.options().deadline;
+    let turn = timeout(deadline, client.watches().openings.acquire()).await;
+    let _turn = turn.map_err(|_| client.timed_out("the watch has not begun"))?;
+
     let send = |address: &str, left| {
-        let (link, request) = (client.nodes().watch_link(address)?, with_timeout(request.clone(), left));
+        let link = client.nodes().watch_link(address)?;
+        let mut request = with_timeout(request.clone(), left);
+        let is_quiet = may_be_quiet && client.nodes().watches_at(address) > LOUD_WATCHES_MAX;
+        if is_quiet {
+            request.metadata_mut().insert(PROGRESS_HEADER, MetadataValue::from(QUIET_SECONDS));
+        }
+
+        let pulse = is_quiet.then(|| Pulse::of(&client, address));
         let address = address.to_owned();
         let moves = client.moves();
         let attempt = async move {
             let (observed, last_byte) = LastByte::observe(Link::clone(&link));
             let mut messages = kv(observed).watch(request).await?.into_inner();
             let first = messages.message().await?.ok_or_else(ended)?;
-            Ok((Source { moves, address, messages, last_byte, _link: link }, first.position))
+            Ok((Source { moves, address, messages, last_byte, pulse, _link: link }, first.position))
         };
         Ok(attempt.boxed())
     };
-    client.at_any_node(client.options().deadline, preference, ReadTarget::Changes, send).await
+    client.at_any_node(deadline.saturating_sub(began.elapsed()), preference, ReadTarget::Changes, send).await
 }
 
 fn ended() -> Status {

@@ -23,6 +23,10 @@ pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 2 * CONNECTION_REQUESTS_MAX * ST
 pub(crate) struct WatchLinks(Vec<Arc<Link>>);
 
 impl WatchLinks {
+    pub(crate) fn users(&self) -> usize {
+        self.0.iter().map(|link| Arc::strong_count(link) - 1).sum()
+    }
+
     /// A connection with room for a watch. Of the connections without watches, only the first stays open.
     pub(crate) fn take<E>(&mut self, open: impl FnOnce() -> Result<Link, E>) -> Result<Arc<Link>, E> {
         let mut is_first = true;

@@ -11,7 +11,7 @@ use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_types::WatchExt;
 
-use super::{Locator, Primary};
+use super::{Locator, Primary, stand_in};
 use crate::transport::classify::{denial, describe, is_unreachable};
 use crate::transport::link::Link;
 
@@ -140,7 +140,7 @@ async fn search(locator: &Arc<Locator>, reported: &mut Reported, pause_min: Dura
             Ok(status) => on_status(locator, reported, &latest, &address, &status, began.elapsed() >= WRITABLE_WAIT),
             Err(NoStatus { asked_at, why, unreachable, denied }) => {
                 reported.seeds.insert(address.clone());
-                if reported.timeline == 0 {
+                if reported.timeline == 0 || latest.admitted.is_empty() {
                     locator.set_no_primary_reason(format!("{address}: {why}"));
                 }
                 if unreachable && denied.is_none() {
@@ -152,6 +152,9 @@ async fn search(locator: &Arc<Locator>, reported: &mut Reported, pause_min: Dura
             locator.note_unreachable(&absent);
         }
         answered.insert(address);
+        if !locator.nodes.discovers() && answered.is_superset(&probed) && !locator.has_conflict() {
+            stand_in::choose(locator, &latest.admitted);
+        }
         let found = locator.view.with(|view| view.primary.is_some());
         if (found && answered.is_superset(&probed)) || locator.has_conflict() {
             return;

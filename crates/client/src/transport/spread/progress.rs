@@ -6,7 +6,7 @@ use std::time::Duration;
 use tonic::Status;
 use understudy_api::error::{Reason, RpcError};
 
-use crate::error::ClientError;
+use crate::error::{ClientError, Error, ErrorKind};
 use crate::transport::classify::{Next, classify, denial, is_unreachable, timed_out};
 
 /// What a read asks for.
@@ -25,11 +25,11 @@ impl ReadTarget {
     }
 
     /// Converts a final refusal.
-    pub(crate) fn refused(self, error: RpcError) -> ClientError {
+    pub(crate) fn refused(self, error: RpcError) -> Error {
         if self.is_gone(&error) {
-            ClientError::Abandoned { message: error.message }
+            Error::new(ErrorKind::Refused, ClientError::Abandoned { message: error.message.clone() }, Some(error))
         } else {
-            ClientError::refused(error)
+            Error::refused(error)
         }
     }
 }
@@ -57,6 +57,7 @@ pub(super) struct ReadRounds {
     pub(super) waiting: Vec<String>,
     /// The last error that a node returned.
     last: Option<String>,
+    pub(super) last_refusal: Option<RpcError>,
 }
 
 impl ReadRounds {
@@ -71,20 +72,21 @@ impl ReadRounds {
     }
 
     /// Returns the error if the read must not be tried again.
-    pub(super) fn note_failure(&mut self, address: &str, status: &Status) -> Result<(), ClientError> {
+    pub(super) fn note_failure(&mut self, address: &str, status: &Status) -> Result<(), Error> {
         self.waiting.retain(|waiting| waiting != address);
         let denied = denial(address, status);
         let is_reachable = denied.is_none() && !is_unreachable(status);
         self.is_any_reachable |= is_reachable;
         self.denied = self.denied.take().or(denied.clone());
         if let Some(denied) = self.denied.as_ref().filter(|_| self.is_unreachable()) {
-            return Err(ClientError::refused(denied.clone()));
+            return Err(Error::refused(denied.clone()));
         }
         if timed_out(status) {
             self.last.get_or_insert_with(|| format!("{address} did not answer"));
             return Ok(());
         }
         let failed = classify(status);
+        self.last_refusal = failed.refusal;
         if is_reachable {
             self.retry_after = Some(self.retry_after.map_or(failed.retry_after, |other| other.min(failed.retry_after)));
         }
@@ -95,7 +97,7 @@ impl ReadRounds {
                 let is_of_node = matches!(error.reason, Reason::Refused | Reason::Unauthenticated);
                 self.refusals += usize::from(is_of_node);
                 if !is_of_node || self.refusals == self.count {
-                    return Err(ClientError::refused(error));
+                    return Err(Error::refused(error));
                 }
             }
             Next::Pause => self.is_any_busy = true,
@@ -111,6 +113,10 @@ impl ReadRounds {
     /// Whether no node could be reached, or admitted the client, in this round.
     pub(super) fn is_unreachable(&self) -> bool {
         self.left.is_empty() && self.waiting.is_empty() && !self.is_any_reachable
+    }
+
+    pub(super) fn into_error(self) -> Error {
+        Error::unavailable(self.why(), self.last_refusal)
     }
 
     /// Why there is no answer yet. An error tells more than the silence of another node.

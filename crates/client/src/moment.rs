@@ -8,22 +8,22 @@ use tokio::time::{Instant, sleep};
 const NAP_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Moment {
+pub(crate) struct Moment {
     instant: Instant,
     since_boot: Duration,
 }
 
 impl Moment {
-    pub(super) fn now() -> Self {
+    pub(crate) fn now() -> Self {
         Self { instant: Instant::now(), since_boot: since_boot() }
     }
 
-    pub(super) fn elapsed(self) -> Duration {
+    pub(crate) fn elapsed(self) -> Duration {
         self.instant.elapsed().max(since_boot().saturating_sub(self.since_boot))
     }
 
     /// Returns when `time` has passed since this moment.
-    pub(super) async fn wait(self, time: Duration) {
+    pub(crate) async fn wait(self, time: Duration) {
         while let Some(left) = time.checked_sub(self.elapsed()).filter(|left| !left.is_zero()) {
             sleep(left.min(NAP_MAX)).await;
         }
