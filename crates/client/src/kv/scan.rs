@@ -16,7 +16,7 @@ use understudy_types::{Position, SessionToken};
 
 use crate::client::{Client, with_timeout};
 use crate::error::{ClientError, Error};
-use crate::kv::keys::{Item, after_prefix};
+use crate::kv::keys::{Item, after_key, after_prefix};
 use crate::kv::read::{ReadOptions, ReadPreference, parse_token};
 use crate::transport::call::position;
 use crate::transport::classify::{Next, classify};
@@ -191,8 +191,6 @@ pub struct ScanStream {
     entries: EntryReader,
     /// What to request if the node fails: the entries after those.
     rest: Scan,
-    /// The first key of `rest` was already received.
-    repeats_first: bool,
     /// Since when nodes have failed without sending a new entry.
     failing_since: Option<Instant>,
     /// The request for `rest` after `part` has failed. It is a task, so that it outlasts a dropped call, but not the scan.
@@ -212,13 +210,12 @@ impl ScanStream {
             part,
             entries: EntryReader::default(),
             rest,
-            repeats_first: false,
             failing_since: None,
             resuming: JoinSet::new(),
             is_broken: false,
             ended: false,
         };
-        stream.accept(first, 0);
+        stream.accept(first);
         stream
     }
 
@@ -292,12 +289,11 @@ impl ScanStream {
         if let Some(resumed) = self.resuming.join_next().await {
             self.part = resumed.map_err(|error| ended_early(&error.to_string()))??;
             self.is_broken = false;
-            // The last received key comes again: the next possible key, one byte longer, may exceed the limit of keys.
             let first = std::mem::take(&mut self.part.first);
-            self.accept(first, usize::from(self.repeats_first));
+            self.accept(first);
         } else if let Some(stream) = &mut self.part.stream {
             match stream.receive().await {
-                Ok(Some(message)) => self.accept(message.entries, 0),
+                Ok(Some(message)) => self.accept(message.entries),
                 Ok(None) => self.ended = true,
                 Err(status) => self.resume(&status)?,
             }
@@ -307,23 +303,24 @@ impl ScanStream {
         Ok(())
     }
 
-    /// Takes the entries that have just arrived, except the `repeated` first ones, and shortens the rest by them.
-    fn accept(&mut self, entries: EncodedEntries, repeated: usize) {
-        let count = entries.len().saturating_sub(repeated);
+    /// Takes the entries that have just arrived, and shortens the rest by them.
+    fn accept(&mut self, entries: EncodedEntries) {
+        let count = entries.len() as u64;
         let last = entries.last_key();
         self.entries = entries.into_iter();
-        self.entries.by_ref().take(repeated).for_each(drop);
 
         // A malformed entry ends the scan when it is taken.
-        let Some(last) = last.ok().flatten().filter(|_| count > 0) else { return };
-        match self.rest.reverse {
-            true => self.rest.end = last,
-            false => (self.rest.start, self.repeats_first) = (last, true),
-        }
+        let Some(last) = last.ok().flatten() else { return };
         self.failing_since = None;
+        if self.rest.reverse {
+            self.rest.end = last;
+        } else {
+            self.rest.start = after_key(&last);
+            self.ended = self.rest.start.is_empty();
+        }
         if self.rest.limit > 0 {
-            self.rest.limit = self.rest.limit.saturating_sub(count as u64);
-            self.ended = self.rest.limit == 0;
+            self.rest.limit = self.rest.limit.saturating_sub(count);
+            self.ended |= self.rest.limit == 0;
         }
     }
 
@@ -350,10 +347,7 @@ impl ScanStream {
     }
 
     fn request_rest(&mut self, left: Duration) {
-        let mut rest = self.rest.clone();
-        if self.repeats_first && rest.limit > 0 {
-            rest.limit = rest.limit.saturating_add(1);
-        }
+        let rest = self.rest.clone();
         let client = self.client.with_deadline(left);
         let request = async move {
             sleep(RESUME_PAUSE).await;

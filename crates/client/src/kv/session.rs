@@ -18,7 +18,7 @@ use understudy_types::{SessionToken, TimelineId};
 use crate::client::{Client, Read};
 use crate::error::{ClientError, Error, misuse};
 use crate::kv::commit::{Commit, CommitOutcome};
-use crate::kv::keys::{KeyInfo, Keys};
+use crate::kv::keys::{Item, KeyInfo, Keys};
 use crate::kv::read::{Consistency, ReadOptions, ReadPreference, parse_token};
 use crate::kv::scan::{Scan, ScanStream};
 use crate::kv::transact::{TransactOptions, Transaction};
@@ -163,6 +163,12 @@ impl Session {
     /// reads of the session see at least as much, whatever the options are.
     pub async fn get_with(&self, key: Bytes, options: ReadOptions) -> Result<(Read, Option<KeyInfo>), Error> {
         self.read(options, |options| self.client.read_key(key.clone(), options), |(read, _)| read.token).await
+    }
+
+    /// Like [`Session::get_with`], with all that is known about the key in one value.
+    pub async fn get_item_with(&self, key: Bytes, options: ReadOptions) -> Result<Option<Item>, Error> {
+        let (read, info) = self.get_with(key.clone(), options).await?;
+        Ok(read.found.map(|found| Item { key, value: found.value, version: found.version, info }))
     }
 
     /// See [`Session::get_with`].

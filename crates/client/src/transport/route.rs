@@ -236,6 +236,7 @@ where
         locator.suspect();
     }
 
+    let deadline = kind.sent_earlier().map_or(deadline, |sent_at| sent_at.resend_until().min(deadline));
     let mut views = locator.subscribe();
     let mut attempts = FuturesUnordered::new();
     let mut retry = RetryState::new(kind, deadline);

@@ -467,7 +467,7 @@ async fn keys_of(scan: &mut ScanStream) -> Vec<Bytes> {
     keys
 }
 
-/// Every node breaks the scan after two entries. The first of them is the last one of the node before.
+/// Every node breaks the scan after two entries.
 #[tokio::test]
 async fn a_broken_scan_continues_at_the_same_position_on_other_nodes() {
     let cluster = Cluster::start(3, Some(1));
@@ -483,7 +483,7 @@ async fn a_broken_scan_continues_at_the_same_position_on_other_nodes() {
     assert_eq!(keys_of(&mut all).await, names);
     assert_eq!(keys_of(&mut limited).await, names[..4]);
     let reads: Vec<_> = (0..3).flat_map(|node| cluster.reads_at(node)).filter_map(|read| read.at).collect();
-    assert!(reads.len() >= 5 && reads.iter().all(|at| Position::from(*at) == position), "{reads:?}");
+    assert!(reads.len() >= 3 && reads.iter().all(|at| Position::from(*at) == position), "{reads:?}");
 }
 
 #[tokio::test]
@@ -514,8 +514,19 @@ async fn a_scan_ends_with_an_error_if_no_node_can_continue_it() {
     (0..2).for_each(|node| cluster.break_scans_after(node, 1));
     let mut scan = client.scan(Scan::all()).await.expect("a scan");
     assert!(scan.next().await.is_some_and(|entry| entry.is_ok()));
+    (0..2).for_each(|node| cluster.break_scans_after(node, 0));
     assert!(matches!(scan.next().await, Some(Err(ClientError::Unavailable { .. }))));
     assert!(scan.next().await.is_none());
+
+    // Pages continue after the outage.
+    (0..2).for_each(|node| cluster.break_scans_after(node, 1));
+    let mut scan = client.scan(Scan::all()).await.expect("a scan");
+    assert_eq!(scan.next_page().await.unwrap()[0].key, "a");
+    (0..2).for_each(|node| cluster.break_scans_after(node, 0));
+    assert!(scan.next_page().await.is_err());
+    (0..2).for_each(|node| cluster.break_scans_after(node, 1));
+    assert_eq!(scan.next_page().await.unwrap()[0].key, "b");
+    assert!(scan.next_page().await.unwrap().is_empty());
 
     let mut scan = client.scan(Scan::all()).await.expect("a scan");
     assert!(scan.next().await.is_some_and(|entry| entry.is_ok()));

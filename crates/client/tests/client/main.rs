@@ -2,7 +2,9 @@
 
 mod admin;
 mod calls;
+mod crowds;
 mod deadlines;
+mod detailed;
 mod fake;
 mod reads;
 mod released;

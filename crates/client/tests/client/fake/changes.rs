@@ -17,6 +17,10 @@ impl Cluster {
     }
 
     /// The number of watches that `node` has accepted.
+    pub fn quiet_watches_at(&self, node: usize) -> usize {
+        self.lock().nodes[node].quiet_watches
+    }
+
     pub fn watches_at(&self, node: usize) -> usize {
         self.lock().nodes[node].watches
     }

@@ -18,6 +18,10 @@ impl Cluster {
     pub fn leases(&self) -> Leases {
         self.lock().leases.clone()
     }
+
+    pub fn shared_renewals(&self) -> Vec<usize> {
+        self.lock().shared_renewals.clone()
+    }
 }
 
 impl World {
@@ -51,9 +55,16 @@ impl Node {
 impl leases_server::Leases for Node {
     async fn keep_alive_many(
         &self,
-        _: Request<v1::KeepAliveManyRequest>,
+        request: Request<v1::KeepAliveManyRequest>,
     ) -> Result<Response<v1::KeepAliveManyResponse>, Status> {
-        Err(Status::unimplemented("this client renews each lease with its own call"))
+        let mut results = Vec::new();
+        for lease in request.into_inner().leases {
+            let renewed = self.keep_alive(Request::new(v1::KeepAliveRequest { lease })).await;
+            let result = renewed.ok().map(|_| v1::keep_alive_result::Result::Ttl(Default::default()));
+            results.push(v1::KeepAliveResult { result });
+        }
+        self.world().await.shared_renewals.push(results.len());
+        Ok(Response::new(v1::KeepAliveManyResponse { results }))
     }
 
     async fn grant(&self, request: Request<v1::GrantLeaseRequest>) -> Result<Response<v1::GrantLeaseResponse>, Status> {

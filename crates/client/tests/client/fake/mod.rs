@@ -58,6 +58,8 @@ struct World {
     /// The changes of all commits.
     log: watch::Sender<Vec<v1::WatchResponse>>,
     leases: leases::Leases,
+    /// The number of leases in each call of `KeepAliveMany`.
+    shared_renewals: Vec<usize>,
     /// The lease by key.
     leased: BTreeMap<Bytes, u64>,
     slot: slots::Slot,
@@ -94,6 +96,7 @@ struct NodeState {
     status_requests: usize,
     gets: usize,
     watches: usize,
+    quiet_watches: usize,
     /// The number of commits after which each watch ends, and the error.
     watch_ends: Option<(usize, RpcError)>,
     /// The options of the read requests, in the order of arrival.
@@ -430,13 +433,20 @@ impl Node {
 
 #[tonic::async_trait]
 impl kv_server::Kv for Node {
-    /// Knows only a single increment, or the put of a lock, and makes it like a commit.
+    /// Knows only a single increment, or the put of a lock, and makes it like a commit. No compare holds.
     async fn txn(&self, request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
         let number = |value: &[u8]| String::from_utf8_lossy(value).parse::<i64>().expect("a number");
         let v1::TxnRequest { request_id, txn, .. } = request.into_inner();
+        let mut txn = txn.expect("a transaction");
+        if !txn.compares.is_empty() {
+            let nested = v1::StepResult { result: Some(v1::step_result::Result::Txn(v1::TxnResult::default())) };
+            let results = vec![nested; txn.otherwise.len()];
+            return Ok(Response::new(v1::TxnResponse { results, ..v1::TxnResponse::default() }));
+        }
+
         let put = {
             let mut world = self.world().await;
-            match txn.expect("a transaction").then.remove(0).step {
+            match txn.then.remove(0).step {
                 Some(v1::step::Step::Increment(step)) => {
                     let sum = world.data.get(&step.key).map_or(0, |(value, _)| number(value)) + step.by;
                     v1::Put { key: step.key, value: sum.to_string().into() }
@@ -481,6 +491,8 @@ impl kv_server::Kv for Node {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::WatchResponse, Status>> + Send>>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let is_quiet = request.metadata().contains_key("understudy-watch-progress");
+        self.world().await.nodes[self.me].quiet_watches += usize::from(is_quiet);
         self.changes(request.into_inner()).await.map(Response::new)
     }
 
