@@ -1,11 +1,8 @@
 """Reads, writes and streams, against one server."""
 
 import asyncio
-import gc
 import inspect
 import re
-import subprocess
-import sys
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
@@ -206,24 +203,6 @@ def test_a_poll_that_times_out_loses_no_change(db):
     asyncio.run(main())
 
 
-def test_grpc_frees_the_streams_that_end_early(db):
-    def calls():
-        gc.collect()
-        return sum(type(each).__name__ == "_CallState" for each in gc.get_objects())
-
-    position = db.put("k", "v").position
-    before = calls()
-    watches = [db.watch("k", after=position) for _ in range(30)]
-    assert calls() > before + 20
-
-    for watch in watches[:10]:
-        watch.poll(0.001)
-    for watch in watches[:20]:
-        watch.close()
-    watches.clear()
-    until(lambda: calls() < before + 5)
-
-
 def test_more_watches_than_one_connection_carries(db):
     position = db.put("k", "1").position
     watches = [db.watch("k", after=position) for _ in range(260)]
@@ -285,26 +264,6 @@ def test_a_dropped_iterator_ends_its_stream(db):
     assert next(db.consume("dropped")).changes == []
 
 
-FORKS = """
-import os, understudy
-db = understudy.Client()
-for _ in range(2):
-    if os.fork() == 0:
-        try:
-            print(db.increment("n"), flush=True)
-        except understudy.errors.UsageError:
-            print("refused", flush=True)
-        os._exit(0)
-    os.wait()
-    print(db.increment("n"), flush=True)
-"""
-
-
-def test_a_fork_works_before_the_first_call_and_is_refused_after_it(db):
-    printed = subprocess.check_output([sys.executable, "-c", FORKS], text=True, timeout=60)
-    assert printed.split() == ["1", "2", "refused", "3"]
-
-
 def test_a_position_is_read_back_from_a_key(db):
     position = db.put("k", "v").position
     db.put("resume", str(position))
@@ -336,3 +295,25 @@ def test_a_watch_has_previous_entries_on_request(db):
         (change,) = next(watch).changes
     assert change == (b"k", None)
     assert (change.previous.value, change.previous.version) == (b"one", written.position)
+
+
+def test_a_closed_watch_keeps_the_position_of_the_last_commit_that_it_has_returned(db):
+    start = db.put("k", "0").position
+    written = [db.put("k", "v").position for _ in range(3)]
+    with db.watch("k", after=start) as watch:
+        next(watch)
+    assert watch.position == written[0]
+
+
+def test_an_idle_watch_follows_the_position_of_the_cluster(db):
+    with db.watch("k") as watch:
+        position = db.put("other", "v").position
+        until(lambda: watch.poll(0) is None and watch.position >= position)
+
+
+def test_one_client_serves_several_event_loops(db):
+    twin = understudy.asyncio.Client()
+    assert [asyncio.run(twin.increment("n")) for _ in range(2)] == [1, 2]
+    asyncio.run(twin.close())
+    with pytest.raises(errors.UsageError, match="closed"):
+        asyncio.run(twin.get("n"))

@@ -1,7 +1,7 @@
 """Programs through kills and freezes of the primary."""
 
 import asyncio
-import math
+import logging
 import subprocess
 import sys
 import threading
@@ -12,7 +12,6 @@ from support import ROOT, command, until
 
 import understudy
 from understudy import Client, OutcomeUnknown, Range, errors, prefix, step
-from understudy._transport import pipeline
 
 
 class Programs:
@@ -63,9 +62,8 @@ class Programs:
             until(lambda values=values, goal=goal: len(values) > goal or any(each.done() for each in running))
 
 
-@pytest.mark.parametrize("opening_calls", [1, math.inf], ids=["pipeline", "single_calls"])
-def test_counters_locks_watches_and_slots_are_exact(understudy_cluster, monkeypatch, opening_calls):
-    monkeypatch.setattr(pipeline, "OPENING_CALLS", opening_calls)
+def test_counters_locks_watches_and_slots_are_exact(understudy_cluster, caplog):
+    caplog.set_level(logging.INFO, "understudy")
     cluster = understudy_cluster
     db = cluster.client()
     programs = Programs(db)
@@ -99,6 +97,7 @@ def test_counters_locks_watches_and_slots_are_exact(understudy_cluster, monkeypa
     assert int(db.get("turns")) == len(programs.tokens)
     assert [int(value) for key, value in programs.watched if key == b"counter"] == numbers
     assert programs.consumed == programs.watched
+    assert any(record.levelno == logging.INFO and "primary has changed" in record.message for record in caplog.records)
     copy = {key: value for key, value in dict(programs.watched).items() if value is not None}
     assert copy == {entry.key: entry.value for entry in db.scan(Range())}
 
@@ -175,3 +174,27 @@ def test_an_outage_ends_a_lock_and_leaves_an_outcome_that_can_be_resolved(unders
     assert db.resolve(raised.value).already_done
     with pytest.raises(errors.LockLost):
         lock.release()
+
+
+def test_a_write_in_flight_is_unknown_when_its_client_is_closed(understudy_server):
+    async def main():
+        async with understudy.asyncio.Client() as db:
+            await db.put("k", "v")
+            await asyncio.to_thread(understudy_server.freeze_primary)
+            calls = asyncio.gather(db.increment("n"), db.get("n"), return_exceptions=True)
+            with pytest.raises(errors.Unavailable):
+                await db.get("n", timeout=0.1)
+        return await calls
+
+    write, read = asyncio.run(main())
+    assert (type(write), type(read)) == (OutcomeUnknown, errors.UsageError)
+    understudy_server.heal()
+    assert understudy_server.client().resolve(write).results == [1]
+
+
+def test_an_eventual_read_leaves_a_frozen_primary(understudy_cluster):
+    db = understudy_cluster.client(consistency="eventual")
+    db.put("k", "v", durability="remote_apply")
+    command("config", "set", "primary_timeout=60s")
+    understudy_cluster.freeze_primary()
+    until(lambda: db.get("k", timeout=20) == b"v")

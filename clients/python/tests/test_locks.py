@@ -11,7 +11,7 @@ import pytest
 from support import command, until
 
 import understudy
-from understudy import _lease, _lock, _session, errors, prefix
+from understudy import errors, prefix
 
 
 def test_a_lease_outlasts_its_ttl_until_its_block_ends(db):
@@ -36,9 +36,7 @@ def test_locks_exclude_those_of_the_rust_client_and_share_their_tokens(db):
         assert token < int(printed[1]) < lock.token
 
 
-def test_only_contenders_hold_up_a_lock(db, monkeypatch):
-    monkeypatch.setattr(_lock, "GRACE_TIME", 30)
-    monkeypatch.setattr(_lease, "GRACE_TIME", 30)
+def test_only_contenders_hold_up_a_lock(db):
     db.put("door/cafe", "of the application")
     with db.lock("door/inner"), db.lock("door", blocking_timeout=0):
         with pytest.raises(errors.LockTimeout), db.lock("door", blocking_timeout=0.2):
@@ -96,7 +94,7 @@ def test_candidates_lead_in_the_order_of_their_arrival(db):
 
 @pytest.mark.parametrize("role", ["holder", "waiter", "lease"])
 @pytest.mark.parametrize("at_every_await", [True, False])
-def test_a_cancelled_task_holds_nothing(db, monkeypatch, role, at_every_await):
+def test_a_cancelled_task_holds_nothing(db, role, at_every_await):
     async def work(twin):
         async with await twin.lease(600) if role == "lease" else twin.lock("door", ttl=600) as held:
             if role == "lease":
@@ -114,7 +112,6 @@ def test_a_cancelled_task_holds_nothing(db, monkeypatch, role, at_every_await):
             while task.cancel() and at_every_await:
                 await asyncio.sleep(0)
 
-    monkeypatch.setattr(_session, "GRACE_TIME", 30)
     entered = []
     others = db.lock("door", ttl=600).acquire() if role == "waiter" else 0
     asyncio.run(main())
@@ -123,11 +120,21 @@ def test_a_cancelled_task_holds_nothing(db, monkeypatch, role, at_every_await):
 
 def test_an_entered_lock_stays_held_without_a_reference(db):
     lease = db.lock("door", ttl=6).__enter__().lease
+    understudy.Client().lock("gate", ttl=6).acquire()
     gc.collect()
 
     granted_until = time.monotonic() + lease.remaining()
     until(lambda: time.monotonic() + lease.remaining() > granted_until + 1)
     assert not db.lock("door").acquire(blocking=False)
+    assert not db.lock("gate").acquire(blocking=False)
+
+
+def test_a_closed_client_leaves_its_locks_to_expire(db):
+    with understudy.Client() as other:
+        lock = other.lock("door", ttl=600)
+        lock.acquire()
+    assert lock.lease.remaining() == 0
+    assert db.count(prefix("door/")) == 1
 
 
 def test_a_leader_learns_of_its_loss_and_observers_of_each_leader(db):

@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-import weakref
 from pathlib import Path
 from unittest import mock
 
@@ -16,21 +15,16 @@ import pytest
 from support import until
 
 import understudy
-from understudy._transport import interrupts
 
 
-def python(*arguments, **options):
-    return subprocess.run([sys.executable, "-B", *arguments], stdout=subprocess.PIPE, text=True, timeout=120, **options)
+def python(*arguments, timeout=120, **options):
+    command = [sys.executable, "-B", *arguments]
+    return subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=timeout, **options)
 
 
-@pytest.mark.parametrize("name", ["at_exit", "forks", "greenlets", "handlers", "interrupts"])
+@pytest.mark.parametrize("name", ["at_exit", "forks", "greenlets", "handlers", "interrupts", "signals", "without_grpc"])
 def test_a_program_reaches_its_end(db, name):
     assert python(Path(__file__).parent / f"programs/{name}.py", check=True).stdout == "done\n"
-
-
-@pytest.mark.parametrize("runtime", ["threads", "greenlets", "asyncio"])
-def test_streams_work_under_the_instrumentation_of_grpc(db, runtime):
-    assert python(Path(__file__).parent / "programs/instrumented.py", runtime, check=True).stdout == "done\n"
 
 
 @pytest.mark.parametrize("name", understudy.asyncio.__all__)
@@ -61,10 +55,7 @@ def test_a_client_survives_the_cancellation_of_all_tasks(db):
             await cancel_others()
             assert first.cancelled()
 
-            # This call needs a new probe, and starts the watchdog.
             assert await twin.get("k") is None
-            await cancel_others()
-            assert not twin._session.locator._is_watching
 
     asyncio.run(main())
 
@@ -90,35 +81,38 @@ def test_the_end_of_a_program_stores_its_last_confirmation(db, form):
 def test_a_dropped_stream_ends_without_the_garbage_collector(db, request):
     gc.disable()
     request.addfinalizer(gc.enable)
-    watch = db.watch("k")
-    assert watch.poll(0) is None
-    stream = weakref.ref(watch._twin._stream)
-    del watch
-    db.put("k", "v")
-    until(lambda: stream() is None)
+    db.create_slot("brief")
+    request.addfinalizer(lambda: db.drop_slot("brief"))
+    consumer = db.consume("brief")
+    consumer.poll(0)
+    del consumer
+    until(lambda: not any(slot.active for slot in db.list_slots()))
 
 
-@pytest.mark.parametrize("private", [{}, {"_state": mock.Mock(), "_consume_next_event": lambda changed: None}])
-def test_a_stream_is_cancelled_if_the_private_names_of_grpcio_change(private):
-    call = mock.Mock(spec=["cancel"], **private)
-    stream = interrupts.InlineStream(call)
-    stream.cancel()
-    call.cancel.assert_called_once()
-    with pytest.raises(understudy.Unavailable, match="cancelled"):
-        next(stream)
+def test_a_dropped_client_leaves_no_thread_and_no_socket(db):
+    def resources():
+        return len(os.listdir("/proc/self/task")) + len(os.listdir("/proc/self/fd"))
+
+    before = resources()
+    for _ in range(20):
+        understudy.Client().get("k")
+    until(lambda: resources() <= before)
 
 
-def test_streams_work_without_the_private_names_of_grpcio(db, monkeypatch):
-    assert interrupts.InlineStream.options()
-    monkeypatch.delattr("grpc._channel._SingleThreadedRendezvous._consume_next_event")
-    with understudy.Client() as other, other.watch("k") as watch:
-        db.put("k", "v")
-        assert next(watch).changes == [(b"k", b"v")]
+def test_programs_exit_with_calls_in_flight(db):
+    for number in range(int(os.environ.get("UNDERSTUDY_SHORT_PROGRAMS", "8"))):
+        ran = python(Path(__file__).parent / "programs/short.py", str(number), stderr=subprocess.STDOUT)
+        assert (ran.returncode, ran.stdout) == (0, ""), number
+
+
+def test_memory_stays_level(db):
+    calls = os.environ.get("UNDERSTUDY_MANY_CALLS", "12000")
+    grown = int(python(Path(__file__).parent / "programs/memory.py", calls, check=True, timeout=1200).stdout)
+    assert grown < 2 << 20
 
 
 APPLICATION = """
 import os, pathlib, pytest, signal, understudy
-from understudy._transport import forks
 
 on_import = understudy.Client()
 explicit = understudy.Client(os.environ["UNDERSTUDY_ENDPOINTS"])
@@ -135,7 +129,6 @@ def earlier():
     assert_refused(on_import)
 
 def test_with_the_fixture(earlier, understudy_server):
-    assert not forks.open_channels
     assert_refused(on_import)
     assert understudy.Client().get("order") is None
     assert explicit.get("order") == b"paid"

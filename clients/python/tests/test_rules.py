@@ -5,18 +5,15 @@ import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from types import SimpleNamespace
 
 import grpc
 import pytest
 from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
-from support import ROOT
+from support import ROOT, until
 
 import understudy
 from understudy import Client, OutcomeUnknown, Position, Range, compare, errors, prefix, step
-from understudy._transport import router, wire
-from understudy._transport.runtime import finish
 from understudy.v1 import cluster_pb2, lease_pb2, slot_pb2
 from understudy.v1 import kv_pb2 as kv
 
@@ -29,9 +26,8 @@ class FakeNode:
     def __init__(self, system_id="1"):
         self.requests = []
         self._failures = []
-        self.status = cluster_pb2.StatusResponse(system_id=system_id, primary="a", answered_by="a")
+        self.status = cluster_pb2.StatusResponse(system_id=system_id, primary="a", answered_by="a", writable=True)
         lease = lease_pb2.GrantLeaseResponse(lease=1)
-        slot = slot_pb2.ConsumeResponse(system_id=system_id)
         services = {
             "Cluster": {"Status": grpc.unary_unary_rpc_method_handler(lambda *_: self.status.SerializeToString())},
             "Leases": {
@@ -40,7 +36,7 @@ class FakeNode:
                 "Revoke": grpc.unary_unary_rpc_method_handler(self._acknowledge),
             },
             "Slots": {
-                "Consume": grpc.unary_stream_rpc_method_handler(lambda *_: iter([slot.SerializeToString()])),
+                "Consume": grpc.unary_stream_rpc_method_handler(self._consume),
                 "AdvanceSlot": grpc.unary_unary_rpc_method_handler(self._acknowledge),
             },
             "Kv": {
@@ -52,7 +48,7 @@ class FakeNode:
         handlers = [
             grpc.method_handlers_generic_handler(f"understudy.v1.{name}", calls) for name, calls in services.items()
         ]
-        self.server = grpc.server(ThreadPoolExecutor(2), handlers)
+        self.server = grpc.server(ThreadPoolExecutor(4), handlers)
         self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
         self.server.start()
 
@@ -77,10 +73,17 @@ class FakeNode:
         self._receive(request, context)
         return kv.TxnResponse(succeeded=True).SerializeToString()
 
+    def _consume(self, _, context):
+        while context.is_active():
+            yield slot_pb2.ConsumeResponse(position={"timeline": 1, "lsn": 9}).SerializeToString()
+            time.sleep(0.1)
+
     def _watch(self, request, context):
         self._receive(request, context)
         yield kv.WatchResponse(position=request.after).SerializeToString()
         yield kv.WatchResponse(position={"timeline": 1, "lsn": 9}, changes=[{"key": b"k"}]).SerializeToString()
+        while context.is_active():
+            time.sleep(0.1)
 
     def _scan(self, request, context):
         """Passes deleted keys before each entry, and breaks after it."""
@@ -143,18 +146,6 @@ def test_each_reason_has_its_exception_and_is_retried_as_the_table_says(node, db
         assert len(first.request_id) == 16
 
 
-def test_a_refusal_just_before_the_deadline_is_not_retried(node, db, monkeypatch):
-    # The clock stands still, except that the node takes all the time that it may.
-    began = time.monotonic()
-    clock = SimpleNamespace(time=time.time, monotonic=lambda: began + (29.75 if node.requests else 0))
-    monkeypatch.setattr(router, "time", clock)
-    node.fail("NO_PRIMARY")
-
-    with pytest.raises(errors.NoPrimary):
-        db.put("k", "v", timeout=30)
-    assert len(node.requests) == 1
-
-
 @pytest.mark.parametrize("reason", ["", "FROM_A_NEWER_SERVER"])
 def test_the_code_decides_without_a_known_reason(node, db, reason):
     node.fail(reason, "OUT_OF_RANGE")
@@ -182,12 +173,11 @@ def test_a_cancelled_wait_is_repeated_only_by_resolve(node, db):
         db.resolve(unknown)
 
 
-def test_a_write_is_not_repeated_when_its_id_may_be_forgotten(node, db, monkeypatch):
-    monkeypatch.setattr(router, "RESEND_TIME", 0)
-    node.fail("INTERNAL")
-    with pytest.raises(OutcomeUnknown):
-        db.put("k", "v")
-    assert len(node.requests) == 1
+def test_an_error_at_the_deadline_has_the_last_reason(node, db):
+    node.fail("QUEUE_FULL", times=10_000, limit="7")
+    with pytest.raises(errors.QueueFull) as raised:
+        db.put("k", "v", timeout=2)
+    assert raised.value.metadata == {"limit": "7"}
 
 
 def test_the_client_pauses_as_long_as_it_is_asked_to(node, db):
@@ -203,26 +193,16 @@ def test_the_client_pauses_as_long_as_it_is_asked_to(node, db):
 
 def test_a_write_that_reached_no_node_is_not_unknown(node, db):
     node.server.stop(None).wait()
-    with pytest.raises(errors.Unavailable, match=node.address):
+    with pytest.raises(errors.Unavailable, match=f"{node.address}.*refused"):
         db.put("k", "v", timeout=0.2)
-
-
-@pytest.mark.parametrize("details", ["Stream removed (Socket closed)", "failed to connect: Connection refused"])
-def test_a_server_that_is_down_is_named_in_plain_words(details):
-    failure = SimpleNamespace(
-        trailing_metadata=tuple, details=lambda: details, code=lambda: grpc.StatusCode.UNAVAILABLE
-    )
-    assert re.fullmatch("a:1: the connection .*; check that the server runs", str(wire.error_of("a:1", failure)))
 
 
 def test_the_next_call_raises_a_failed_confirmation(node, db):
     consumer = db.consume("feed")
-    consumer._twin.position = Position(1, 9)
     node.fail("SLOT_ACTIVE")
     consumer.confirm()
-    finish(db._twin._session.settle_confirmations())
     with pytest.raises(errors.SlotActive):
-        next(consumer)
+        until(lambda: not next(consumer))
 
     node.fail("SLOT_LOST")
     with pytest.raises(errors.SlotLost), consumer:

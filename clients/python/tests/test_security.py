@@ -2,13 +2,15 @@
 
 import asyncio
 import os
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 from support import command, until
 
 import understudy
 from understudy import Client, Security, errors, prefix
-from understudy._transport.security import Account, _read_password
 from understudy.testing import Cluster
 
 
@@ -92,21 +94,30 @@ def test_credentials_do_no_harm_without_access_control(understudy_server):
     assert understudy_server.client(security=Security(user="later", password="a long secret")).put("k", "v")
 
 
-@pytest.mark.parametrize("saved", [b"a secret\n", b"\xef\xbb\xbfa secret\r\n"])
-def test_a_password_file_may_come_from_windows(tmp_path, saved):
+@pytest.mark.parametrize("saved", [b"a long secret", b"\xef\xbb\xbfa long secret\r\n"])
+def test_a_password_file_may_come_from_windows(shop, tmp_path, saved):
     (tmp_path / "password").write_bytes(saved)
-    assert _read_password(tmp_path / "password") == "a secret"
+    with Client() as db:
+        assert db.put("shop/k", "v")
+
+
+def test_a_password_file_is_read_again_after_a_refusal(admin, shop, tmp_path, request):
+    request.addfinalizer(lambda: admin("user passwd shop", input="a long secret\n"))
+    assert shop.put("shop/k", "v")
+    (tmp_path / "password").write_text("another long secret\n")
+    admin("user passwd shop", input="another long secret\n")
+    assert shop.put("shop/k", "v")
+
+
+def test_children_work_with_tls_a_password_and_a_host_name(shop):
+    endpoints = os.environ["UNDERSTUDY_ENDPOINTS"].replace("127.0.0.1", "localhost")
+    program = [sys.executable, "-B", Path(__file__).parent / "programs/forks.py", "shop/", "10"]
+    environment = os.environ | {"UNDERSTUDY_ENDPOINTS": endpoints}
+    assert subprocess.check_output(program, env=environment, text=True, timeout=120) == "done\n"
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "latin-1"])
 def test_a_password_file_in_another_encoding_is_refused(tmp_path, encoding):
     (tmp_path / "password").write_text("ein Schlüssel", encoding)
     with pytest.raises(errors.InvalidArgument, match="save it as UTF-8"):
-        _read_password(tmp_path / "password")
-
-
-def test_secrets_leave_the_machine_only_with_tls_or_permission():
-    assert Account(Security(), is_https=False).may_send_secrets("[::1]:7400")
-    assert not Account(Security(), is_https=False).may_send_secrets("db.invalid:7400")
-    assert Account(Security(), is_https=True).may_send_secrets("db.invalid:7400")
-    assert Account(Security(allow_cleartext_password=True), is_https=False).may_send_secrets("db.invalid:7400")
+        Client(security=Security(user="shop", password_file=tmp_path / "password"))

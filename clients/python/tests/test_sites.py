@@ -12,7 +12,6 @@ from google.rpc.status_pb2 import Status
 
 import understudy
 from understudy import Client, Position, Security, errors
-from understudy._transport import clusters, locator
 from understudy.v1 import access_pb2, cluster_pb2
 from understudy.v1 import kv_pb2 as kv
 
@@ -24,7 +23,8 @@ def refuse(context, reason, message, **metadata):
     status = Status()
     status.details.add().Pack(ErrorInfo(domain="understudy", reason=reason, metadata=metadata))
     context.set_trailing_metadata([("grpc-status-details-bin", status.SerializeToString())])
-    context.abort(grpc.StatusCode.FAILED_PRECONDITION, message)
+    code = grpc.StatusCode.UNAUTHENTICATED if reason == "UNAUTHENTICATED" else grpc.StatusCode.FAILED_PRECONDITION
+    context.abort(code, message)
 
 
 class FakeSite:
@@ -35,8 +35,9 @@ class FakeSite:
         self.is_off = False
         unary = grpc.unary_unary_rpc_method_handler
         watch = grpc.unary_stream_rpc_method_handler(self._watch)
+        enabled = access_pb2.WhoAmIResponse(enabled=True)
         services = {
-            "Access": {"Login": unary(self._login)},
+            "Access": {"Login": unary(self._login), "WhoAmI": unary(lambda *_: enabled.SerializeToString())},
             "Cluster": {"Status": unary(self._status)},
             "Kv": {"Txn": unary(self._txn), "Get": unary(self._get), "Watch": watch},
         }
@@ -49,7 +50,8 @@ class FakeSite:
 
     def _become(self, **status):
         self._token = os.urandom(8).hex()
-        self.status = cluster_pb2.StatusResponse(answered_by="a", members=[{"address": self.address}], **status)
+        member = {"name": "a", "address": self.address, "role": "MEMBER_ROLE_PRIMARY", "state": "MEMBER_STATE_RUNNING"}
+        self.status = cluster_pb2.StatusResponse(answered_by="a", members=[member], **status)
         self.is_off = False
 
     def promote(self, system_id, is_copy=False, replaces=""):
@@ -162,8 +164,7 @@ def test_the_first_read_passes_over_a_replaced_member_that_answers_sooner(first,
     assert db.get("k", consistency="eventual") == second.address.encode()
 
 
-def test_a_watch_moves_without_any_other_call(first, second, db, monkeypatch):
-    monkeypatch.setattr(locator, "REFRESH_INTERVAL", 0.05)
+def test_a_watch_moves_without_any_other_call(first, second, db):
     with db.watch("k", after=Position(1, 1)) as watch:
         first.demote()
         second.promote("2")
@@ -190,8 +191,7 @@ def test_a_drill_gets_no_writes_of_a_demoted_cluster(first, second, db):
         db.put("k", "v")
 
 
-def test_a_lost_site_is_left_for_its_replacement(first, second, db, monkeypatch):
-    monkeypatch.setattr(clusters, "WRITABLE_VALID", 0)
+def test_a_lost_site_is_left_for_its_replacement(first, second, db):
     assert db.put("k", "v")
     first.is_off = True
     second.promote("2", replaces="1")

@@ -1,20 +1,12 @@
 """The steps and results of `transact`, and reads of many keys."""
 
+import asyncio
+
 import pytest
+from support import until
 
+import understudy
 from understudy import Range, errors, prefix
-from understudy._contention import JITTER_MIN, PAUSE_MAX, Contention
-
-
-def test_the_oldest_loser_pauses_least():
-    contention = Contention()
-    tickets = [contention.join() for _ in range(64)]
-    assert contention.pause(tickets[0], 0.01) <= JITTER_MIN < contention.pause(tickets[1], 0.01)
-    assert contention.pause(tickets[-1], 0.01) <= PAUSE_MAX + JITTER_MIN
-    contention.leave(tickets[0])
-    assert contention.pause(tickets[1], 0.01) <= JITTER_MIN
-    # It now loses against other clients.
-    assert 0.01 < max(contention.pause(tickets[1], 0.01) for _ in range(100)) < PAUSE_MAX
 
 
 def test_increments_and_deleted_ranges_cause_no_conflict(db):
@@ -84,3 +76,45 @@ def test_many_keys_are_read_at_one_position(db):
         db.get_many("ab")
     with pytest.raises(errors.LimitExceeded):
         db.get_many(["k"] * 10_001)
+
+
+def test_conflicts_until_the_timeout_raise_their_own_exception(db):
+    with pytest.raises(errors.Conflict):
+        db.transact(lambda tx: (tx.get("n"), db.increment("n"), tx.put("k", "v")), timeout=2)
+    assert db.get("k") is None
+
+
+def test_the_time_of_a_function_postpones_the_deadline(db):
+    def slow(tx):
+        tx.get("k")
+        db.put("timer", "", ttl=2.1)
+        until(lambda: db.get("timer") is None)
+        tx.put("k", "v")
+
+    db.transact(slow, timeout=2)
+    assert db.get("k") == b"v"
+
+
+def test_an_outage_in_a_rerun_is_no_conflict(db):
+    def disturbed(tx):
+        if tx.get("k"):
+            raise errors.NoPrimary("an election runs")
+        db.put("k", "theirs")
+        tx.put("k", "ours")
+
+    with pytest.raises(errors.NoPrimary):
+        db.transact(disturbed)
+
+
+def test_the_tasks_of_a_transaction_read_and_write_side_by_side(db):
+    async def copy(tx, key):
+        tx.put(f"copy/{key}", await tx.get(key))
+
+    async def main():
+        async with understudy.asyncio.Client() as twin:
+            await twin.transact(lambda tx: asyncio.gather(*(copy(tx, key) for key in "abc")))
+
+    for key in "abc":
+        db.put(key, key)
+    asyncio.run(main())
+    assert [entry.value for entry in db.scan(prefix("copy/"))] == [b"a", b"b", b"c"]

@@ -1,4 +1,4 @@
-//! `cargo xtask licenses`: collects the licenses of everything that is linked into the binary.
+//! `cargo xtask licenses`: collects the licenses of everything that is linked into the binary or the Python module.
 //!
 //! It reads the files of each crate, not only its manifest, because some crates contain C libraries with other licenses.
 
@@ -11,10 +11,9 @@ use anyhow::{Context, Result};
 use crate::metadata::{self, Package};
 use crate::{cargo, files};
 
-const INTRODUCTION: &str = "The understudy binary contains the following software. Its license texts follow the list.
+const INTRODUCTION: &str = "contains the following software. Its license texts follow the list.
 
 The Rust standard library: MIT OR Apache-2.0; The Rust Project Developers
-uPlot: MIT
 ";
 const UPLOT: &str = "crates/server/console/page/vendor/uPlot.LICENSE";
 const FILE_PREFIXES: [&str; 6] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE"];
@@ -33,11 +32,21 @@ const NOT_APPLICABLE: [&str; 9] = [
 ];
 
 pub fn third_party() -> Result<String> {
-    let mut report = INTRODUCTION.to_owned();
     let uplot = files::read(&cargo::workspace_root().join(UPLOT))?;
-    let mut origins_by_text = BTreeMap::from([(uplot, vec!["uPlot".to_owned()])]);
+    let origins_by_text = BTreeMap::from([(uplot, vec!["uPlot".to_owned()])]);
+    with_crates_of("understudy", format!("The understudy binary {INTRODUCTION}uPlot: MIT\n"), origins_by_text)
+}
 
-    for package in linked()? {
+pub fn of_python_module() -> Result<String> {
+    with_crates_of("understudy-python", format!("The module understudy._native {INTRODUCTION}"), BTreeMap::new())
+}
+
+fn with_crates_of(
+    root: &str,
+    mut report: String,
+    mut origins_by_text: BTreeMap<String, Vec<String>>,
+) -> Result<String> {
+    for package in linked(root)? {
         let name = format!("{} {}", package.name, package.version);
         let license = package.license.with_context(|| format!("{name} names no license"))?;
         let credit = [vec![license], package.authors].concat().join("; ");
@@ -57,8 +66,8 @@ pub fn third_party() -> Result<String> {
     Ok(report)
 }
 
-fn linked() -> Result<Vec<Package>> {
-    let mut tree = cargo::command(["tree", "--locked", "--package", "understudy", "--edges", "normal,no-proc-macro"]);
+fn linked(root: &str) -> Result<Vec<Package>> {
+    let mut tree = cargo::command(["tree", "--locked", "--package", root, "--edges", "normal,no-proc-macro"]);
     let tree = cargo::output(tree.args(["--prefix", "none", "--color", "never"]))?;
     let names: BTreeSet<&str> = tree.lines().filter_map(|line| line.split(" (").next()).collect();
 
@@ -92,5 +101,13 @@ mod tests {
         for other in ["\nbindgen ", "\nproptest ", "\nunderstudy-wal ", "GNU GENERAL PUBLIC LICENSE"] {
             assert!(!report.contains(other), "{other}");
         }
+    }
+
+    #[test]
+    fn the_python_module_links_pyo3_and_no_rocksdb() {
+        let report = of_python_module().unwrap();
+
+        assert!(report.contains("\npyo3 "));
+        assert!(!report.contains("rocksdb"));
     }
 }

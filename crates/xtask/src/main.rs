@@ -118,6 +118,8 @@ enum Task {
         #[arg(long)]
         tag: Option<String>,
     },
+    /// Build the wheel of the Python client for this system.
+    Wheel,
     /// Print the licenses of everything that is linked into the binary.
     Licenses,
     /// Record a commit as a release, whose interfaces and stored data all later commits must support.
@@ -157,6 +159,10 @@ fn main() -> Result<ExitCode> {
         Task::Fuzz { target, seconds, seed } => fuzz(&target.unwrap_or_default(), seconds, seed),
         Task::Test(options) => test::run(&options, &[]),
         Task::Dist { tag } => dist::build(tag.as_deref()).map(|()| ExitCode::SUCCESS),
+        Task::Wheel => {
+            println!("{}", python::build_wheel()?.display());
+            Ok(ExitCode::SUCCESS)
+        }
         Task::Licenses => {
             std::io::stdout().write_all(licenses::third_party()?.as_bytes())?;
             Ok(ExitCode::SUCCESS)

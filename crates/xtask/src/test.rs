@@ -39,7 +39,7 @@ pub fn run(options: &Options, environment: &[(&str, &str)]) -> Result<ExitCode> 
         }
     }
 
-    let mut provider = Provider::new(profile, nextest("run", options, &targets)?);
+    let mut provider = Provider::new(profile, options.is_whole_suite(), nextest("run", options, &targets)?);
     let building = || build(options, &targets);
     if options.is_whole_suite() {
         // Installations mostly wait. They stay on this thread, because dockerd ends with the thread that has started it.

@@ -9,11 +9,14 @@ from . import asyncio as asyncio
 from . import compare, errors, step, tuples
 from ._blocking import Client, Consumer, Election, Leaders, Lease, Lock, Scan, Transaction, Watch
 from ._inputs import Consistency, Durability, Range, ReadPreference, prefix
+from ._native import VERSION as _VERSION
 from ._results import Change, Commit, Deleted, Entries, Entry, Outcome, Position, Transacted
-from ._transport.security import Security
+from ._security import Security
 from .errors import Error, OutcomeUnknown, Unavailable
 from .v1.kv_pb2 import Compare as Compare
 from .v1.kv_pb2 import Step as Step
+
+__version__ = _VERSION
 
 __all__ = [
     "Change",

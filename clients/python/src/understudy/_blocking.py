@@ -10,9 +10,9 @@ from typing_extensions import Self
 from . import asyncio as aio
 from ._inputs import Consistency, Durability, ReadPreference, Time
 from ._results import Commit, Entry, Position, Transacted
+from ._security import Security
 from ._streams import Feed
-from ._transport.runtime import Threads, finish
-from ._transport.security import Security
+from ._waiting import finish, in_thread
 from .errors import Error
 from .v1 import kv_pb2 as kv
 
@@ -85,9 +85,12 @@ class Scan(_Feed[Entry]):
     __doc__ = aio.Scan.__doc__
 
     def __next__(self) -> Entry:
-        twin = self._twin
         # Most entries have already arrived, and need no coroutine.
-        return twin._items.popleft() if twin._items and not twin._is_closed else super().__next__()
+        try:
+            return self._twin._items.popleft()
+        except IndexError:
+            pass
+        return super().__next__()
 
 
 class Leaders(_Feed[bytes | None]):
@@ -108,7 +111,6 @@ class Consumer(_Feed[Commit]):
 
     def close(self) -> None:
         """Ends the iteration, also from another thread. Stores the last confirmation, and frees the slot."""
-        self._twin.close()
         self.__exit__()
 
 
@@ -200,7 +202,7 @@ def _as_coroutine(function: Callable[[Transaction], T]) -> Callable[[aio.Transac
 
 
 class _ThreadedClient(aio.Client):
-    _runtime = Threads
+    _wait = staticmethod(in_thread)
 
 
 class Client(_Context):

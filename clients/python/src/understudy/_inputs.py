@@ -3,19 +3,15 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Literal, TypedDict, TypeVar
+from typing import Literal, TypedDict, TypeVar, get_args
 
 from google.protobuf.duration_pb2 import Duration
 
+from ._native import KEY_BYTES_MAX, VALUE_BYTES_MAX, Reading
 from ._results import Position
 from .errors import InvalidArgument, LimitExceeded
 from .v1 import kv_pb2 as kv
 
-KEY_BYTES_MAX = 16 << 10
-VALUE_BYTES_MAX = 4 << 20
-TXN_BYTES_MAX = 12 << 20
-TXN_PARTS_MAX = 10_000
-TXN_DEPTH_MAX = 16
 SECONDS_MAX = 100 * 366 * 24 * 3600
 
 T = TypeVar("T")
@@ -24,6 +20,16 @@ Time = float | timedelta
 Durability = Literal["off", "local", "remote_write", "on", "remote_apply"]
 Consistency = Literal["linearizable", "session", "eventual"]
 ReadPreference = Literal["primary", "any", "prefer_standby", "endpoints"]
+
+_DURABILITIES = {
+    "off": kv.DURABILITY_OFF,
+    "local": kv.DURABILITY_LOCAL,
+    "remote_write": kv.DURABILITY_REMOTE_WRITE,
+    "on": kv.DURABILITY_ON,
+    "remote_apply": kv.DURABILITY_REMOTE_APPLY,
+}
+_CONSISTENCIES = {name: name for name in get_args(Consistency)}
+_PREFERENCES = {name: name for name in get_args(ReadPreference)}
 
 
 class WriteOptions(TypedDict, total=False):
@@ -64,12 +70,6 @@ def prefix(start: Data) -> Range:
     return Range(start, stem[:-1] + bytes([stem[-1] + 1]) if stem else b"")
 
 
-def at_most(what: str, size: int, limit: int, unit: str) -> None:
-    if size > limit:
-        message = f"{what} has {size} {unit}, but the limit is {limit}; make it smaller"
-        raise LimitExceeded(message, "LIMIT_EXCEEDED", {"limit": str(limit)})
-
-
 def data(what: str, given: Data, limit: int) -> bytes:
     if isinstance(given, str):
         given = given.encode()
@@ -78,7 +78,8 @@ def data(what: str, given: Data, limit: int) -> bytes:
     else:
         raise TypeError(f"{what} must be bytes or str, not {type(given).__name__}")
     if len(given) > limit:
-        at_most(what, len(given), limit, "bytes")
+        message = f"{what} has {len(given)} bytes, but the limit is {limit}; make it smaller"
+        raise LimitExceeded(message, "LIMIT_EXCEEDED", {"limit": str(limit)})
     return given
 
 
@@ -121,7 +122,7 @@ def typed(what: str, given: T, kind: type) -> T:
 def limit(given: int | None) -> int:
     if given is not None and typed("limit", given, int) < 1:
         raise InvalidArgument(f"the limit is {given}; give at least 1, or None for no limit")
-    return given or 0
+    return min(given or 0, 2**63)
 
 
 def seconds(what: str, given: Time, least: float = 0.001) -> float:
@@ -132,6 +133,10 @@ def seconds(what: str, given: Time, least: float = 0.001) -> float:
     if not least <= given <= SECONDS_MAX:
         raise InvalidArgument(f"{what} is {given} s; give from {least} s to 100 years")
     return given
+
+
+def optional_seconds(what: str, given: Time | None, least: float = 0.001) -> float | None:
+    return None if given is None else seconds(what, given, least)
 
 
 def duration(what: str, given: Time | None) -> Duration | None:
@@ -154,31 +159,40 @@ def choice(what: str, given: str, choices: Mapping[str, T]) -> T:
     return choices[given]
 
 
+def durability(given: Durability | None) -> kv.Durability:
+    return choice("durability", given, _DURABILITIES) if given else kv.DURABILITY_UNSPECIFIED
+
+
+def request_id(given: bytes) -> bytes:
+    if len(typed("request_id", given, bytes)) != 16 or not any(given):
+        raise InvalidArgument("a request id has 16 bytes that are not all zero; give uuid.uuid4().bytes")
+    return given
+
+
 def txn(when: Iterable[kv.Compare], then: Iterable[kv.Step], otherwise: Iterable[kv.Step]) -> kv.Txn:
-    message = kv.Txn(compares=list(when), then=list(then), otherwise=list(otherwise))
-    parts, size = _measure(message, 1)
-    at_most("the transaction", parts, TXN_PARTS_MAX, "compares and steps")
-    at_most("the transaction", size, TXN_BYTES_MAX, "bytes")
-    return message
+    return kv.Txn(compares=list(when), then=list(then), otherwise=list(otherwise))
 
 
-def can_write(message: kv.Txn) -> bool:
-    steps = (*message.then, *message.otherwise)
-    return any(step.WhichOneof("step") not in ("get", "range", "txn") or can_write(step.txn) for step in steps)
+def reading(
+    defaults: tuple[Consistency, ReadPreference],
+    /,
+    *,
+    consistency: Consistency | None = None,
+    token: bytes | None = None,
+    max_staleness: Time | None = None,
+    at: Position | None = None,
+    read_preference: ReadPreference | None = None,
+    timeout: Time | None = None,
+) -> Reading:
+    if at is not None and (consistency or token or max_staleness):
+        raise InvalidArgument("a read at a position has no consistency, token or max_staleness; omit them")
+    checked = None if at is None else position(at)
 
-
-def _measure(message: kv.Txn, depth: int) -> tuple[int, int]:
-    """The number of compares and steps, and the bytes of their keys and values."""
-    at_most("the transaction", depth, TXN_DEPTH_MAX, "levels")
-    parts = len(message.compares)
-    size = sum(len(compare.keys.key) + len(compare.value) for compare in message.compares)
-
-    for step in (*message.then, *message.otherwise):
-        parts += 1
-        if step.HasField("txn"):
-            nested_parts, nested_size = _measure(step.txn, depth + 1)
-            parts += nested_parts
-            size += nested_size
-        else:
-            size += len(step.put.key or step.delete.key or step.get.key or step.increment.key) + len(step.put.value)
-    return parts, size
+    return Reading(
+        choice("consistency", consistency or defaults[0], _CONSISTENCIES),
+        choice("read_preference", read_preference or defaults[1], _PREFERENCES),
+        b"" if token is None else typed("token", token, bytes),
+        optional_seconds("max_staleness", max_staleness),
+        None if checked is None else (checked.timeline, checked.lsn),
+        optional_seconds("timeout", timeout),
+    )

@@ -44,7 +44,7 @@ class Entry:
     """The seconds until the key expires."""
 
 
-class _Draft:
+class Draft:
     """Becomes an `Entry` by a change of its class. The constructor of a frozen class takes five times as long."""
 
     __slots__ = Entry.__slots__
@@ -141,7 +141,7 @@ def position_of(message: kv.Position) -> Position:
 def entry_of(key: bytes, message: kv.Entry | kv.GetResponse) -> Entry:
     info = message.info
     version = message.version
-    entry: Any = _Draft()
+    entry: Any = Draft()
     entry.key = key
     entry.value = message.value
     entry.version = tuple.__new__(Position, (version.timeline, version.lsn))
@@ -157,21 +157,8 @@ def entries_of(messages: Iterable[kv.Entry]) -> list[Entry]:
     return [entry_of(message.key, message) for message in messages]
 
 
-def commit_of(message: Any, with_previous: bool = False) -> Commit:
-    """Takes a commit of a watch or of a slot."""
-    changes = [Change(change.key, change.value if change.HasField("value") else None) for change in message.changes]
-    if with_previous:
-        for change, sent in zip(changes, message.changes, strict=True):
-            change.previous = entry_of(sent.key, sent.previous) if sent.HasField("previous") else None
-            change.previous_omitted = sent.previous_omitted
-    return Commit(position_of(message.position), changes)
-
-
-def outcome_of(response: Any) -> Outcome:
-    """Takes the answer to any write. Only transactions have conditions and results."""
-    if not isinstance(response, kv.TxnResponse):
-        shared = {name: getattr(response, name, None) for name in ("position", "token", "already_done")}
-        response = kv.TxnResponse(succeeded=True, **shared)
+def outcome_of(answer: bytes) -> Outcome:
+    response = kv.TxnResponse.FromString(answer)
     return Outcome(response.succeeded, position_of(response.position), response)
 
 

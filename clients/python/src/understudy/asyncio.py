@@ -2,8 +2,8 @@
 
 from ._client import Client
 from ._lease import Lease
-from ._lock import Election, Leaders, Lock
-from ._streams import Consumer, Scan, Watch
+from ._lock import Election, Lock
+from ._streams import Consumer, Leaders, Scan, Watch
 from ._transaction import Transaction
 
 __all__ = ["Client", "Consumer", "Election", "Leaders", "Lease", "Lock", "Scan", "Transaction", "Watch"]

@@ -55,14 +55,14 @@ class LockLost(Error):
 
 
 class UsageError(Error, RuntimeError):
-    """An object is used after its end, after a fork, in another event loop, or beside the fixture of a test."""
+    """An object is used after its end, in the child of a fork, or beside the fixture of a test."""
 
 
 class TlsError(Refused):
     """The TLS settings of the client do not fit those of the server."""
 
 
-# The reasons of the server. The base class decides whether the client retries.
+# The reasons of the server. The base class tells whether the client has retried.
 
 
 class NotPrimary(Unavailable):

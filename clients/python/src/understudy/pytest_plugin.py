@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ._transport import isolation
+from . import _isolation as isolation
 from .testing import Cluster
 
 _CREDENTIALS = ("CLIENT_CA", "TLS_CA", "CLIENT_CERT", "CLIENT_KEY", "USER", "TOKEN")

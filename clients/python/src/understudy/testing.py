@@ -15,7 +15,7 @@ from typing import Any
 from typing_extensions import Self
 
 from . import Client, Security, Unavailable
-from ._transport import isolation
+from . import _isolation as isolation
 from .v1 import cluster_pb2
 
 _WAIT_MAX = 60.0
@@ -73,7 +73,6 @@ class Cluster:
     def primary(self) -> str:
         """Waits until a primary accepts writes and all running nodes follow it. Returns its name."""
         deadline = time.monotonic() + _WAIT_MAX
-        # A client that stayed open would keep the test from forking.
         with Client(self.endpoints, security=self._security, timeout=2) as observer:
             while time.monotonic() < deadline and all(server.poll() is None for server in self._servers.values()):
                 with suppress(Unavailable):

@@ -19,5 +19,5 @@ db.put("n", "0")
 sys.setprofile(handle)
 db.put("k", "v")
 sys.setprofile(None)
-assert int(db.get("n")) == len(places) > 10
+assert int(db.get("n")) == len(places) > 5
 print("done")

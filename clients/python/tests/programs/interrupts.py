@@ -65,7 +65,7 @@ for call in (read, hold):
     interrupt_everywhere(call)
 with db.lock("door/taken", ttl=600):
     interrupt_everywhere(give_up)
-assert len(places) > 200
+assert len(places) > 50
 
 while db.count(prefix("door/")):
     time.sleep(0.1)

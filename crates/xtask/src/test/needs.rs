@@ -9,29 +9,20 @@ use anyhow::{Context, Result, bail};
 
 use super::is_ci;
 use super::listing::Needs;
-use crate::cargo::{ETCD_CLIENT, Profile};
+use crate::cargo::{self, ETCD_CLIENT, Profile};
 use crate::docker::Docker;
 use crate::prerequisites::{self, NO_MICROMAMBA, dotnet, etcd, go, program, user_id};
 use crate::{image, kubernetes, npm, package, python, releases};
 
 /// The needs that take long to install, and do not depend on the build.
-const SLOW_PROGRAMS: [&str; 11] = [
-    "Docker",
-    "systemd",
-    "kubelet",
-    "Azurite",
-    "Patroni",
-    "PostgreSQL",
-    "Prometheus",
-    "Python",
-    "etcd",
-    "etcd 3.5",
-    "lintian",
-];
+const SLOW_PROGRAMS: [&str; 10] =
+    ["Docker", "systemd", "kubelet", "Azurite", "Patroni", "PostgreSQL", "Prometheus", "etcd", "etcd 3.5", "lintian"];
 const ONLY_FOR_ROOT: [&str; 6] = ["root", "Docker", "containers", "systemd", "base images", "kubelet"];
 
 pub struct Provider {
     profile: Profile,
+    /// All targets of the workspace are built. A narrower build would compile most of its crates a second time.
+    is_all_built: bool,
     /// The command that runs the tests. It gets the paths of what is provided.
     pub tests: Command,
     provided: BTreeSet<String>,
@@ -39,9 +30,9 @@ pub struct Provider {
 }
 
 impl Provider {
-    pub fn new(profile: Profile, mut tests: Command) -> Self {
+    pub fn new(profile: Profile, is_all_built: bool, mut tests: Command) -> Self {
         tests.env("UNDERSTUDY_BIN", profile.binary("understudy"));
-        Self { profile, tests, provided: BTreeSet::new(), docker: None }
+        Self { profile, is_all_built, tests, provided: BTreeSet::new(), docker: None }
     }
 
     /// Does a part of [`Self::provide_for`] for the whole suite, before its tests can be listed.
@@ -94,7 +85,19 @@ impl Provider {
             "MinIO" => self.pass("UNDERSTUDY_MINIO", conda(prerequisites::minio()?)?),
             "Patroni" => self.pass("UNDERSTUDY_PATRONI", etcd::patroni()?),
             "PostgreSQL" => self.pass("UNDERSTUDY_POSTGRES", conda(prerequisites::postgres()?)?),
-            "Python" => self.pass("UNDERSTUDY_PYTHON", python::interpreter()?),
+            "Python" => {
+                if !self.is_all_built {
+                    cargo::checked(self.profile.build_command(&[]).arg("--lib"))?;
+                }
+                self.pass("UNDERSTUDY_PYTHON", python::with_client(self.profile)?);
+            }
+            "oldest Python" => {
+                let wheel = format!("file://{}", python::build_wheel()?.display());
+                self.pass("UNDERSTUDY_OLDEST_PYTHON", python::installed_from(&wheel, python::OLDEST)?);
+            }
+            "newest Python" => {
+                self.pass("UNDERSTUDY_NEWEST_PYTHON", python::installed_from(&python::git_url(), python::NEWEST)?)
+            }
             "TypeScript" => self.pass("UNDERSTUDY_TYPESCRIPT", npm::build_example()?),
             "grpc-js" => self.pass("UNDERSTUDY_GRPC_JS", npm::build_grpc_js_caller()?),
             "grpcurl" => self.pass("UNDERSTUDY_GRPCURL", conda(prerequisites::grpcurl()?)?),
@@ -121,10 +124,11 @@ impl Provider {
                 image::base(self.docker.insert(Docker::provide()?))?;
             }
             "systemd" => image::build_machine(self.docker()?)?,
-            "optimized server" => self.pass("UNDERSTUDY_BIN", optimized_server()?),
-            "package" => self.pass("UNDERSTUDY_PACKAGE", package::build_from_binary(&optimized_server()?)?),
+            "optimized server" => self.pass("UNDERSTUDY_BIN", self.optimized_server()?),
+            "package" => self.pass("UNDERSTUDY_PACKAGE", package::build_from_binary(&self.optimized_server()?)?),
             "containers" => {
-                image::build_for_tests(self.docker()?, &optimized_server()?)?;
+                let server = self.optimized_server()?;
+                image::build_for_tests(self.docker()?, &server)?;
                 self.pass("UNDERSTUDY_IMAGE", image::IMAGE);
             }
             "base images" => {
@@ -142,6 +146,14 @@ impl Provider {
         self.tests.env(variable, value);
     }
 
+    /// The server for containers, whose tests run under load.
+    fn optimized_server(&self) -> Result<PathBuf> {
+        if !self.is_all_built {
+            Profile::Heavy.build(&["understudy"])?;
+        }
+        Ok(Profile::Heavy.binary("understudy"))
+    }
+
     fn docker(&mut self) -> Result<&Docker> {
         self.provide("Docker")?;
         self.docker.as_ref().context("Docker does not run")
@@ -154,10 +166,4 @@ fn obstacle(need: &str) -> Result<Option<&'static str>> {
         return Ok(Some("cgroup v1 or the hybrid hierarchy"));
     }
     Ok((ONLY_FOR_ROOT.contains(&need) && !is_ci() && user_id()? != 0).then_some("root"))
-}
-
-/// The server for containers, whose tests run under load.
-fn optimized_server() -> Result<PathBuf> {
-    Profile::Heavy.build(&["understudy"])?;
-    Ok(Profile::Heavy.binary("understudy"))
 }

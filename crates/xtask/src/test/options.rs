@@ -50,6 +50,8 @@ pub enum Part {
     Compose,
     /// The calls of a .NET program.
     Dotnet,
+    /// The Python client from its wheel and from a git URL, on the oldest and the newest Python.
+    Python,
     /// The links in doc comments.
     Links,
 }
@@ -68,6 +70,7 @@ impl Part {
             Self::Kubernetes => "test(chart::long::)",
             Self::Compose => "test(compose::long::)",
             Self::Dotnet => "test(stacks::long::)",
+            Self::Python => "test(python::long::)",
             Self::Links => "none()",
         }
     }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{Findings, Source};
 
 /// The crates of the workspace on which each crate may depend, also in tests. All tests may use `testkit`.
-const ALLOWED: [(&str, &[&str]); 30] = [
+const ALLOWED: [(&str, &[&str]); 31] = [
     ("types", &[]),
     ("rules", &["types"]),
     ("wal", &["types"]),
@@ -90,6 +90,7 @@ const ALLOWED: [(&str, &[&str]); 30] = [
         ],
     ),
     ("client", &["types", "api", "net"]),
+    ("python", &["types", "api", "client"]),
     ("import", &["types", "api", "etcd-api", "etcd-snapshot", "net", "client"]),
     (
         "cli",

@@ -1,4 +1,7 @@
-"""Generates the package `understudy.v1` from the proto files when a wheel is built."""
+"""The build backend: maturin's, after the package `understudy.v1` was generated from the proto files.
+
+As a program, it only generates that package.
+"""
 
 import shutil
 import subprocess
@@ -7,9 +10,10 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+import maturin
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
-from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
+ROOT = Path(__file__).resolve().parent
 PACKAGE = "understudy/v1"
 
 # The modules of `--python_out` refuse every protobuf that is older than the one of the build. These load
@@ -23,18 +27,17 @@ define(globals(), {descriptor!r})
 """
 
 
-class GenerateMessages(BuildHookInterface):  # type: ignore[type-arg]
-    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        root = Path(self.root)
-        # An sdist has its own copy of the files.
-        protos = root / "proto" if (root / "proto").is_dir() else root.parents[1] / "proto"
-        if self.target_name == "sdist":
-            build_data["force_include"][str(protos / PACKAGE)] = f"proto/{PACKAGE}"
-        else:
-            generate(protos, root / "src")
+def build_wheel(*arguments: Any, **options: Any) -> str:
+    generate()
+    return str(maturin.build_wheel(*arguments, **options))
 
 
-def generate(protos: Path, output: Path) -> None:
+def build_editable(*arguments: Any, **options: Any) -> str:
+    generate()
+    return str(maturin.build_editable(*arguments, **options))
+
+
+def generate(protos: Path = ROOT.parents[1] / "proto", output: Path = ROOT / "src") -> None:
     shutil.rmtree(output / PACKAGE, ignore_errors=True)
     sources = sorted(f"{PACKAGE}/{path.name}" for path in (protos / PACKAGE).glob("*.proto"))
     with tempfile.TemporaryDirectory() as scratch:
@@ -48,3 +51,7 @@ def generate(protos: Path, output: Path) -> None:
         imports = "\n".join(f"import {name.replace('.proto', '_pb2').replace('/', '.')}" for name in file.dependency)
         text = MODULE.format(source=file.name, imports=imports, descriptor=file.SerializeToString())
         (output / file.name.replace(".proto", "_pb2.py")).write_text(text)
+
+
+if __name__ == "__main__":
+    generate()

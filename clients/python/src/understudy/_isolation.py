@@ -1,6 +1,6 @@
 """Keeps a test that has a temporary cluster away from the cluster that the shell names."""
 
-from ..errors import UsageError
+from .errors import UsageError
 
 is_enforced = False
 """Whether the running test uses one of the fixtures."""

@@ -1,1 +1,0 @@
-"""Gets a request to the right node: `router` retries, `locator` chooses the node, and `node` makes one attempt."""
