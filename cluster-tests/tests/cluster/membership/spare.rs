@@ -234,9 +234,11 @@ async fn a_primary_whose_commits_wait_for_its_spare_answers_the_claim_of_that_sp
     put(&cluster, "a", "last").await?;
     cluster.wait_rejoined("b", WAIT_MAX).await?;
     cluster.network().apply(&Fault::both_ways("a", "b"))?;
+    understudy(&["put", "local", "1", "--durability=local", "--endpoints", cluster.address("a")]).await?;
 
     let said = understudy(&["promote", "--replace", "--endpoints", cluster.address("b"), "--timeout=60s"]).await?;
-    ensure!(said.contains("nothing is lost"), "{said}");
+    ensure!(said.contains("at level on, and may lack those of lower levels"), "{said}");
+    ensure!(!said.contains("nothing is lost"), "{said}");
     ensure!(!cluster.client("a", WAIT_MAX).status().await?.fenced.is_empty());
     wait_for_key(&cluster, "b", "last", Consistency::Linearizable).await?;
     cluster.kill9_all()

@@ -2,15 +2,20 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, WAIT_MAX};
 use cluster_tests::node_client::{NodeClient, put_request, random_request_id};
 use cluster_tests::view::View;
 use cluster_tests::wait;
 use understudy_api::v1::Consistency;
+use understudy_backup::repository::lifecycle::EndReason;
+use understudy_backup::repository::{Encryption, Repository};
+use understudy_rules::lifecycle::SuccessorKind;
+use understudy_types::SystemId;
 
 use super::members::{at, refused_at};
 use super::non_voters::{put, two_machines, wait_for_key};
+use crate::backup::archive::Archive;
 use crate::backup::recovery::understudy;
 
 const RELEASE: [&str; 3] = ["config", "set", "synchronous_standby_names="];
@@ -106,7 +111,35 @@ async fn the_primary_alone_turns_the_waiting_off_also_after_a_restart() -> Resul
         .await?;
     at(&cluster, &RELEASE).await?;
     held.await??;
-    cluster.kill9("a")
+
+    ensure_a_restore_gets_an_archived_end(&mut cluster).await?;
+    cluster.kill9_all()
+}
+
+/// The spare b is down at first. A restore has only the archive, so its claim is answered in full when b has returned.
+async fn ensure_a_restore_gets_an_archived_end(cluster: &mut Cluster) -> Result<()> {
+    let archive = Archive::begin(cluster).await?;
+    archive.wait_complete(cluster).await?;
+    at(cluster, &["config", "set", "synchronous_standby_names=b", "archive_timeout=0"]).await?;
+    ensure_commits_wait(cluster, "a").await?;
+
+    let old = cluster.client("a", WAIT_MAX).status().await?.system_id.parse()?;
+    let repository = Repository::open(&archive.url(), old, Encryption::default())?;
+    let claimant = SystemId::new(1);
+    repository.note_successor(claimant, SuccessorKind::Replaces).await?;
+    wait::eventually("the answer", async || {
+        ensure!(repository.lifecycle().await?.answered.contains(&claimant));
+        Ok(())
+    })
+    .await?;
+
+    cluster.start_node("b")?;
+    wait::eventually("an archived end", async || {
+        let ended = repository.end_of(EndReason::Claim(claimant)).await?.context("no end is recorded")?;
+        ensure!(!ended.is_partial, "{ended:?}");
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -193,6 +193,11 @@ impl Gathered {
         {
             self.last_settings = Some(new_cluster::settings(&ended.settings, false));
             self.handover = Handover::Ended;
+            if ended.is_partial {
+                let why = "the old primary is fenced, but cannot archive without its spare; the new cluster has every commit \
+                           that was acknowledged at level on, and may lack those of lower levels";
+                self.findings.push((Kind::Unproven, why.to_owned()));
+            }
         }
         Ok(())
     }

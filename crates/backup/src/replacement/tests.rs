@@ -85,7 +85,8 @@ impl Fixture {
 
     async fn record_end(&self, ending: EndReason, end: Position) {
         self.old.note_begun(ending).await.unwrap();
-        self.old.note_end(ending, EndNote { end, settings: self.data.settings.clone() }).await.unwrap();
+        let ended = EndNote { end, settings: self.data.settings.clone(), is_partial: false };
+        self.old.note_end(ending, ended).await.unwrap();
     }
 
     /// Returns the outcome, and the number of steps.
@@ -139,6 +140,23 @@ async fn slow_reading_does_not_use_up_the_time_for_an_answer() {
         _ => {}
     };
     assert!(fixture.promote(REPLACE, meanwhile).await.0.unwrap().is_complete);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_partial_end_promises_only_the_commits_at_level_on() {
+    let fixture = Fixture::new().await;
+    let meanwhile = async |step| {
+        if step == 2 {
+            let ended = EndNote { end: fixture.data.end, settings: fixture.data.settings.clone(), is_partial: true };
+            fixture.old.note_begun(EndReason::Claim(NEW)).await.unwrap();
+            fixture.old.note_end(EndReason::Claim(NEW), ended).await.unwrap();
+        }
+    };
+    let promoted = fixture.promote(REPLACE, meanwhile).await.0.unwrap();
+
+    assert!(!promoted.is_complete);
+    let [(_, warning)] = promoted.warnings.as_slice() else { panic!("{promoted:?}") };
+    assert!(warning.ends_with("at level on, and may lack those of lower levels"), "{warning}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@
 //! fate/17.ended             its last position, which is archived
 //! fate/17.outcome           a standby was promoted, or the demotion was taken back: whoever creates this object decides
 //! fate/SYSTEM_ID.answered   the primary has read the claim of that cluster, and refuses writes
-//! fate/SYSTEM_ID.final      its last position, which is archived
+//! fate/SYSTEM_ID.final      its last position, which is archived unless the note is partial
 //! fate/SYSTEM_ID.KIND       that cluster was made from this one; with `replaces`, this is its claim
 //! fate/SYSTEM_ID.descends   that cluster reads this directory for the claims on itself
 //! fate/SYSTEM_ID.unfences   this cluster has begun to dismiss that one
@@ -133,6 +133,10 @@ impl LivenessNote {
 pub struct EndNote {
     pub end: Position,
     pub settings: Settings,
+    /// The primary could not end its segment without its synchronous spare. So `end` may not be archived, and commits that were
+    /// acknowledged below level `on` may follow it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -112,7 +112,11 @@ async fn a_recorded_end_beyond_the_archive_is_named() {
     for ending in [EndReason::Demotion(3), EndReason::Claim(SystemId::new(2))] {
         commit(&mut cluster, 1).await;
         let end = cluster.made.last().unwrap().position;
-        cluster.repository.note_end(ending, EndNote { end, settings: cluster.settings.clone() }).await.unwrap();
+        cluster
+            .repository
+            .note_end(ending, EndNote { end, settings: cluster.settings.clone(), is_partial: false })
+            .await
+            .unwrap();
         let request = copy_of(cluster.url());
         let is_named =
             async || dry_run(&request, None).await.unwrap().warnings.concat().contains(&format!("its end at {end}"));

@@ -67,7 +67,10 @@ impl Note {
             Self::None => repository.note_seen(&seen(Lsn::INVALID)).await.unwrap(),
             Self::Seen => repository.note_seen(&seen(end.lsn)).await.unwrap(),
             Self::Ended(ending) => {
-                repository.note_end(ending, EndNote { end, settings: cluster.settings.clone() }).await.unwrap();
+                repository
+                    .note_end(ending, EndNote { end, settings: cluster.settings.clone(), is_partial: false })
+                    .await
+                    .unwrap();
             }
         }
     }

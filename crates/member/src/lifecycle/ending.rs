@@ -13,7 +13,7 @@ use understudy_rules::lifecycle::{Demotion, Fence, SuccessorKind};
 use understudy_rules::settings::{ArchiveMode, Settings};
 use understudy_rules::state::ClusterState;
 use understudy_rules::state::command::Command;
-use understudy_types::{Position, SyncMode, WatchExt};
+use understudy_types::{NodeId, Position, WatchExt};
 
 use crate::node::NodeHandles;
 use crate::tasks::Task;
@@ -108,15 +108,22 @@ async fn complete(node: &NodeHandles, ending: EndReason) -> Result<(), Failure> 
         users::store(node, &state).await?;
     }
 
-    let (mut end, is_in_whole_segment) = tokio::select! {
-        end = end_segment(node) => (end?, true),
-        end = end_without_spare(node), if matches!(ending, EndReason::Claim(_)) => (end, false),
+    // A claim whose content cannot be read is answered like that of a restore.
+    let survivor = match (ending, &repository) {
+        (EndReason::Claim(claimant), Some(repository)) => {
+            repository.impatiently(repository.survivor_of(claimant)).await.unwrap_or_default()
+        }
+        (EndReason::Claim(_), None) | (EndReason::Demotion(_), _) => None,
     };
-    if is_in_whole_segment {
+    let (mut end, is_partial) = tokio::select! {
+        end = end_segment(node) => (end?, false),
+        Some(end) = end_without_spare(node, survivor) => (end, true),
+    };
+    if !is_partial {
         until(node, |view| view.archived() >= Some(end.lsn)).await;
     }
     if let Some(repository) = &repository {
-        let ended = EndNote { end, settings: state.settings.clone() };
+        let ended = EndNote { end, settings: state.settings.clone(), is_partial };
         // Another attempt would fill another segment.
         end = loop {
             match repository.note_end(ending, ended.clone()).await {
@@ -148,22 +155,19 @@ pub(super) async fn end_segment(node: &NodeHandles) -> Result<Position, Failure>
     Ok(end)
 }
 
-/// Returns once commits wait for a synchronous spare that is away, probably because the claim is its own. No segment can end then,
-/// but the spare has all that was acknowledged. The waiting commits end as unknown, so that none is acknowledged after the returned
-/// position (INV-REPLACED).
-async fn end_without_spare(node: &NodeHandles) -> Position {
-    let needs_spare = |state: &ClusterState| {
-        state.settings.sync_mode == SyncMode::Required
-            && state.sync_spares().next().is_some()
-            && !state.may_lose_commits()
-    };
+/// Returns once commits wait for the synchronous spare that takes over. No segment can end then, but that spare needs no archive for
+/// the commits that were acknowledged at level `on`. The waiting commits end as unknown, so that none is acknowledged after the
+/// returned position (INV-REPLACED). `None` if the claim has no `survivor`: a restore gets its commits only from the archive.
+async fn end_without_spare(node: &NodeHandles, survivor: Option<NodeId>) -> Option<Position> {
+    let survivor = survivor?;
     loop {
         let is_away = node.upstream.sync().is_some_and(|sync| sync.lacks_standbys());
-        if let Some(engine) =
-            node.view.with(|view| view.engine.clone().filter(|_| is_away && needs_spare(&view.cluster)))
+        if is_away
+            && node.view.with(|view| view.cluster.is_required_spare(survivor))
+            && let Some(engine) = node.view.with(|view| view.engine.clone())
         {
             engine.cancel_waiting(CancelWaiting::All);
-            return engine.visible().get();
+            return Some(engine.visible().get());
         }
         sleep(RETRY_INTERVAL).await;
     }

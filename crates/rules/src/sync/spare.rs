@@ -33,6 +33,11 @@ impl ClusterState {
         self.settings.sync_mode != SyncMode::Async && self.standby_names().priority_of_spare(node, self).is_some()
     }
 
+    /// Whether `node` is a synchronous spare, and no commit at a default level is acknowledged without the sync standbys.
+    pub fn is_required_spare(&self, node: NodeId) -> bool {
+        self.is_sync_spare(node) && self.settings.sync_mode == SyncMode::Required && !self.may_lose_commits()
+    }
+
     pub fn sync_spares(&self) -> impl Iterator<Item = NodeId> {
         self.members.keys().copied().filter(|node| self.is_sync_spare(*node))
     }
@@ -44,8 +49,8 @@ impl ClusterState {
         let Settings { synchronous_standby_names: names, sync_mode: mode, .. } = &self.settings;
 
         let needs_all_listed = usize::try_from(self.sync.acks).is_ok_and(|acks| acks >= self.sync.members.len());
-        let is_awaited = self.is_sync_spare(spare) && self.sync.members.contains(&spare) && needs_all_listed;
-        let has_all = is_awaited && *mode == SyncMode::Required && !is_damaged && !self.may_lose_commits();
+        let is_awaited = self.is_required_spare(spare) && self.sync.members.contains(&spare) && needs_all_listed;
+        let has_all = is_awaited && !is_damaged;
         let conclusion = if has_all {
             format!(
                 "unless {primary} has changed that alone, {name} has every commit that was acknowledged at level on"
