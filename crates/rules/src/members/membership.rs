@@ -49,7 +49,8 @@
 //! its data, because from then on the cluster tolerates the loss of one more node.
 //!
 //! **A second standby** makes commits wait for one of the two ([`crate::sync::StandbysNeeded`]). That begins with FinishJoin, which
-//! therefore waits until this member has caught up.
+//! therefore waits until this member has caught up. A voter cannot be replaced while it joins, so FinishJoin also follows if this
+//! member fails while the first standby works.
 //!
 //! A **non-voter** only becomes a learner of Raft, and is forgotten after its removal. It gets a vote by the steps of a join. A
 //! voter loses its vote by the steps of a removal, except that DropMember leaves it as a non-voter.
@@ -137,11 +138,20 @@ pub fn next_step(state: &ClusterState, raft: &RaftMembers, nodes: &Assessment) -
     }
     let (node, generation) = (joins.filter(|_| is_settled)?, state.generation);
     if voters.contains(&node) {
-        let is_ready = !state.is_second_standby(node) || is_up_to_date(node, state, nodes);
+        let is_ready = may_finish_join(node, state, nodes);
         return is_ready.then_some(MembershipStep::Propose(Box::new(Command::FinishJoin { generation, node })));
     }
     let is_ready = has_sealed_current_timeline(node, state, nodes) && may_join(node, voters.len());
     is_ready.then_some(MembershipStep::Propose(Box::new(Command::AddVoter { generation, node })))
+}
+
+/// Whether the join of the voter `node` can end without stopping the writes.
+fn may_finish_join(node: NodeId, state: &ClusterState, nodes: &Assessment) -> bool {
+    let Some(first) = state.first_standby_beside(node) else { return true };
+    if nodes.runs(node) {
+        return is_up_to_date(node, state, nodes);
+    }
+    is_up_to_date(first, state, nodes) && nodes.receives_wal(first)
 }
 
 /// Whether the leaving `node` can be dropped now. Another node must lead Raft then.

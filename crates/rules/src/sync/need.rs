@@ -12,7 +12,7 @@
 //! with its only standby, which is what mode `required` is for.
 //!
 //! A restored cluster begins with one member. The [other initial members](ClusterState::awaited_standbys) count before they join.
-//! Any other [new member](ClusterState::newcomer) counts only once it has caught up, or adding it could stop the writes.
+//! Any other [new member](ClusterState::newcomer) counts only once its join has ended, or adding it could stop the writes.
 
 use std::collections::BTreeSet;
 
@@ -64,12 +64,13 @@ impl ClusterState {
         others.filter(|(_, member)| member.may_be_sync_standby()).map(|(node, _)| *node).collect()
     }
 
-    /// Whether commits begin to need a standby when the join of `node` ends.
-    pub(crate) fn is_second_standby(&self, node: NodeId) -> bool {
-        let Some(primary) = self.primary().filter(|_| self.newcomer == Some(node)) else { return false };
+    /// The only other standby, if commits begin to need one of the two when the join of `node` ends.
+    pub(crate) fn first_standby_beside(&self, node: NodeId) -> Option<NodeId> {
+        let primary = self.primary().filter(|_| self.newcomer == Some(node))?;
         let possible = self.possible_standbys(primary.node);
         let follows_count = self.settings.sync_mode == SyncMode::Preferred && !self.standby_names().is_empty();
-        follows_count && possible.len() == 2 && possible.contains(&node)
+        let is_second = follows_count && possible.len() == 2 && possible.contains(&node);
+        possible.into_iter().find(|other| is_second && *other != node)
     }
 
     /// What an operator can do while commits wait for standbys that do not come. Completes "start a standby, or ...".

@@ -284,6 +284,30 @@ fn a_cluster_grows_from_one_node_to_three() {
 }
 
 #[test]
+fn a_second_standby_that_is_lost_before_it_has_caught_up_can_be_replaced() {
+    let mut state = settled(2);
+    let command = add(&state, 3);
+    apply_ok(&mut state, &command);
+    let command = Command::AddVoter { generation: state.generation, node: id(3) };
+    apply_ok(&mut state, &command);
+    let all = raft(&[1, 2, 3], &[], &[]);
+
+    // Commits will need n2, so it must work.
+    let alone = observations(state.generation);
+    assert_eq!(step(&state, &all, &alone), None);
+    let behind = with_seal(alone, id(2), 1);
+    assert_eq!(step(&state, &all, &behind), None);
+    let working = streaming(behind, id(2));
+    assert_eq!(step(&state, &all, &with_seal(working.clone(), id(3), 1)), None, "n3 is still catching up");
+
+    let finish = Command::FinishJoin { generation: state.generation, node: id(3) };
+    assert_eq!(step(&state, &all, &working), Some(MembershipStep::Propose(Box::new(finish.clone()))));
+    apply_ok(&mut state, &finish);
+    let command = replace(&state, 3, 9);
+    apply_ok(&mut state, &command);
+}
+
+#[test]
 fn a_heartbeat_from_before_the_request_does_not_enlarge_the_majority() {
     let mut state = ClusterState { sync: SyncList::default(), ..settled(2) };
     state.members.entry(id(2)).and_modify(|n2| (n2.kind, n2.voter) = (MemberKind::NonVoter, false));
