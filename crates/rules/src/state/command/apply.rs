@@ -10,7 +10,7 @@ use super::members::{
     remove_member, replace_member, retag, set_address,
 };
 use super::rejection::{StillCounted, SyncListExclusion};
-use super::votes::{begin_swap, end_swap, give_vote, take_vote};
+use super::votes::{begin_swap, check_other_spares_not_needed, end_swap, give_vote, take_vote};
 use super::{Command, Origin, Outcome, Rejection};
 use crate::access::ChangeError;
 use crate::members::reseed::{self, Reseed};
@@ -138,7 +138,9 @@ fn next_state(state: &ClusterState, command: &Command) -> Result<ClusterState, R
                 return take_vote(state, *node);
             }
             let next = give_vote(state, *node)?;
-            if state.is_non_voter(*node) && !state.is_sync_spare(*node) {
+            if state.is_sync_spare(*node) {
+                check_other_spares_not_needed(state, &next, *node)?;
+            } else if state.is_non_voter(*node) {
                 check_no_sync_spare(state)?;
             }
             Ok(next)

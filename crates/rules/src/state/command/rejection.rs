@@ -105,6 +105,11 @@ pub enum Rejection {
          it out of synchronous_standby_names"
     )]
     SyncSpare { name: NodeName },
+    #[error(
+        "commits need {acks} standbys, but no other spare counts once {name} votes; first lower the number in \
+         synchronous_standby_names to 1"
+    )]
+    OtherSparesNeeded { name: NodeName, acks: u32 },
     #[error("{name} is a witness, and has nothing but its vote; remove it instead")]
     WitnessMustVote { name: NodeName },
     #[error("{name} is the primary, so it cannot leave the voters; first make a switchover")]

@@ -30,6 +30,21 @@ pub(super) fn give_vote(state: &ClusterState, node: NodeId) -> Result<ClusterSta
     Ok(next)
 }
 
+/// In `next`, the synchronous `spare` gets a vote, so the other spares no longer count. That must not stop the writes.
+pub(super) fn check_other_spares_not_needed(
+    state: &ClusterState,
+    next: &ClusterState,
+    spare: NodeId,
+) -> Result<(), Rejection> {
+    let Some(primary) = state.primary() else { return Ok(()) };
+    let before = StandbysNeeded::of(state, primary.node);
+    let after = StandbysNeeded::of(next, primary.node);
+    if before.is_met(|_| true) && !after.is_met(|_| true) {
+        return Err(Rejection::OtherSparesNeeded { name: member(state, spare)?.name.clone(), acks: after.acks });
+    }
+    Ok(())
+}
+
 /// Also cancels a join.
 pub(super) fn take_vote(state: &ClusterState, node: NodeId) -> Result<ClusterState, Rejection> {
     check_no_election(state)?;

@@ -80,6 +80,13 @@ fn only_its_name_makes_a_spare_synchronous() {
 }
 
 #[test]
+fn a_spare_is_required_only_if_it_is_named_in_mode_required() {
+    let required = |mode| [1, 2, 3].map(|number| working("n1, n2", mode).is_required_spare(id(number)));
+    assert_eq!(required(SyncMode::Required), [false, true, false]);
+    assert_eq!(required(SyncMode::Preferred), [false; 3]);
+}
+
+#[test]
 fn commits_wait_for_a_spare_that_is_away_only_in_mode_required() {
     assert_eq!(settle(&mut working("n2", SyncMode::Preferred), &[2, 3]), 400);
     assert_eq!(settle(&mut working("n2", SyncMode::Preferred), &[3]), 500);
@@ -182,6 +189,19 @@ fn another_voter_joins_only_after_the_spare_has_got_its_vote() {
     run(&mut state, |generation| Command::FinishJoin { generation, node: id(2) }).unwrap();
     run(&mut state.clone(), add(4, MemberKind::Witness)).unwrap();
     run(&mut state, vote(2, false)).unwrap();
+}
+
+#[test]
+fn a_spare_gets_no_vote_if_commits_need_another_spare_too() {
+    let both = || working("ANY 2 (n1, n2, n3)", SyncMode::Required);
+    let refusal = run(&mut both(), vote(2, true)).unwrap_err().to_string();
+    assert!(refusal.ends_with("lower the number in synchronous_standby_names to 1"), "{refusal}");
+
+    let is_accepted = |mut state: ClusterState| run(&mut state, vote(2, true)).is_ok();
+    assert!(is_accepted(working("ANY 1 (n1, n2, n3)", SyncMode::Required)));
+    assert!(is_accepted(working("ANY 2 (n1, n2, n3)", SyncMode::Preferred)));
+    assert!(is_accepted(working("ANY 3 (n1, n2, n3)", SyncMode::Required)), "commits wait already");
+    assert!(is_accepted(ClusterState { version: ClusterVersion::new(13), ..both() }));
 }
 
 #[test]
