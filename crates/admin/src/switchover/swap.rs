@@ -76,7 +76,9 @@ pub(super) async fn around(
 /// From here on writes need the spare, so it must be streaming. It may have been started only a moment ago.
 async fn begin(node: &NodeHandles, permit: &Permit, from: TimelineId, spare: NodeId) -> Result<Generation, RpcError> {
     let streams = |view: &Arc<NodeView>| {
-        view.health.running(spare).is_some_and(|it| it.is_sound() && it.report.stream_state == StreamState::Streaming)
+        // Without a connection, the last heartbeat may be that of a process that has ended.
+        let health = view.health.running(spare).filter(|it| it.is_responsive);
+        health.is_some_and(|it| it.is_sound() && it.report.stream_state == StreamState::Streaming)
     };
     if timeout(CATCH_UP_MAX / 2, node.view.subscribe().wait_for(streams)).await.is_err() {
         let view = node.view.get();
