@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use tokio::time::timeout;
-use understudy_api::status::present_and_future_voters;
+use understudy_api::status::{is_needed_spare, present_and_future_voters};
 use understudy_api::v1;
-use understudy_client::{Client, Restarted, Stopped};
+use understudy_client::{Client, RestartError, Restarted, Stopped};
 
 use crate::exit::Exit;
 use crate::output::{Printer, Report, bytes_text, millis_text, print_note};
@@ -105,6 +105,10 @@ pub async fn restart(
     args: RestartArgs,
 ) -> anyhow::Result<Report> {
     if let Some(name) = &args.name {
+        let status = client.preferred_status().await.map_err(RestartError::from)?;
+        if let Some(warning) = spare_warning(&status, name) {
+            print_note(warning);
+        }
         return Ok(restarted_report(&client.restart(name, timeout).await?, 1, 1));
     }
 
@@ -120,10 +124,35 @@ pub async fn restart(
     Ok(Report::empty())
 }
 
+/// `None` unless `name` is a synchronous spare that commits need.
+fn spare_warning(status: &v1::StatusResponse, name: &str) -> Option<String> {
+    let member = status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name))?;
+    is_needed_spare(status, member).then(|| format!("warning: commits wait while the spare {} restarts", member.name))
+}
+
 fn restarted_report(restarted: &Restarted, number: usize, count: usize) -> Report {
     let Restarted { name, took, .. } = restarted;
     Report::new(
         format!("{name} is back after {}, {number} of {count}\n", millis_text(*took)),
         json!({ "restarted": name, "seconds": took.as_secs_f64() }),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_restart_of_a_spare_warns_if_commits_need_it() {
+        let warning = |mode: v1::SyncMode, name| {
+            let primary = v1::MemberStatus { name: "a".to_owned(), ..Default::default() };
+            let mut spare = v1::MemberStatus { name: "b".to_owned(), non_voter: true, ..Default::default() };
+            spare.set_sync_state(v1::SyncState::Sync);
+            let sync = Some(v1::SyncStatus { mode: mode.into(), acks: 1, ..Default::default() });
+            spare_warning(&v1::StatusResponse { members: vec![primary, spare], sync, ..Default::default() }, name)
+        };
+        assert_eq!(warning(v1::SyncMode::Required, "B").unwrap(), "warning: commits wait while the spare b restarts");
+        assert_eq!(warning(v1::SyncMode::Required, "a"), None);
+        assert_eq!(warning(v1::SyncMode::Preferred, "b"), None);
+    }
 }
