@@ -78,6 +78,40 @@ fn each_problem_is_found_and_a_healthy_cluster_has_none() {
 }
 
 #[test]
+fn a_non_voter_is_advised_as_the_next_voter_and_a_synchronous_spare_first() {
+    let ensure_advised = |status: &v1::StatusResponse, name: &str| {
+        let findings = of_nodes(status);
+        let [finding] = findings.as_slice() else { panic!("{findings:?}") };
+        assert!(finding.advice.contains(&format!("members set-vote {name} yes")), "{finding:?}");
+    };
+    let mut status = healthy();
+    (status.members[2].voter, status.members[2].non_voter) = (false, true);
+    ensure_advised(&status, "c");
+
+    (status.members[1].voter, status.members[1].non_voter) = (false, true);
+    ensure_advised(&status, "b");
+    status.members[2].set_sync_state(v1::SyncState::Sync);
+    ensure_advised(&status, "c");
+}
+
+#[test]
+fn names_that_match_nobody_are_only_a_risk_in_mode_async_or_for_a_sole_voter_that_goes_on() {
+    let kind = |mode: v1::SyncMode, voters| {
+        let sync = Some(v1::SyncStatus { mode: mode.into(), ..v1::SyncStatus::default() });
+        let mut status = v1::StatusResponse { sync, sync_problem: "nobody matches".to_owned(), ..healthy() };
+        status.members.truncate(voters);
+        let finding = of_settings(&status).remove(0);
+        (finding.kind, finding.failing)
+    };
+    let unused = ("standby_names_unused".to_owned(), false);
+    let unmet = ("standby_names_unmet".to_owned(), true);
+    assert_eq!(kind(v1::SyncMode::Async, 3), unused);
+    assert_eq!(kind(v1::SyncMode::Preferred, 1), unused);
+    assert_eq!(kind(v1::SyncMode::Preferred, 3), unmet);
+    assert_eq!(kind(v1::SyncMode::Required, 1), unmet);
+}
+
+#[test]
 fn a_costly_loss_of_a_site_is_a_risk_and_no_failure() {
     let loss = |site: &str, advice: &str| v1::SiteLoss {
         site: site.to_owned(),

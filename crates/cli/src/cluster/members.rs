@@ -130,7 +130,14 @@ async fn set_vote(client: &Client, name: &str, votes: bool) -> anyhow::Result<Re
     let kind = if votes { "a voter" } else { "a non-voter" };
     // The vote has changed, whether a status arrives or not.
     let status = client.preferred_status().await.unwrap_or_default();
-    let effect = if !status.sync_problem.is_empty() {
+    let effect = effect_of_vote(&status, name, voters);
+    let text = format!("{name} is {kind}; the cluster has {}{effect}\n", counted(voters.into(), "voter"));
+    Ok(Report::new(text, json!({ "name": name, "votes": votes, "voters": voters })))
+}
+
+/// What writes need after the vote of `name` has changed. Continues a sentence.
+fn effect_of_vote(status: &v1::StatusResponse, name: &str, voters: u32) -> String {
+    if !status.sync_problem.is_empty() {
         format!(", but {}", status.sync_problem)
     } else if status.members.iter().any(|member| member.name.eq_ignore_ascii_case(name) && is_sync_spare(member)) {
         format!(", and commits still wait for {name}")
@@ -138,9 +145,7 @@ async fn set_vote(client: &Client, name: &str, votes: bool) -> anyhow::Result<Re
         ", and writes need both".to_owned()
     } else {
         String::new()
-    };
-    let text = format!("{name} is {kind}; the cluster has {}{effect}\n", counted(voters.into(), "voter"));
-    Ok(Report::new(text, json!({ "name": name, "votes": votes, "voters": voters })))
+    }
 }
 
 async fn has_member(client: &Client, is_wanted: impl Fn(&v1::MemberStatus) -> bool) -> anyhow::Result<bool> {
@@ -191,4 +196,24 @@ async fn replace(client: &Client, args: ReplaceArgs) -> anyhow::Result<Report> {
         args.name, done.new_node_id, done.old_node_id
     );
     Ok(Report::new(text, done))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_loss_of_a_vote_says_what_commits_wait_for() {
+        let non_voter = v1::MemberStatus { name: "c".to_owned(), non_voter: true, ..Default::default() };
+        let mut status = v1::StatusResponse { members: vec![non_voter], ..Default::default() };
+        assert_eq!(effect_of_vote(&status, "c", 1), "");
+        assert_eq!(effect_of_vote(&status, "c", 2), ", and writes need both");
+
+        // The setting names only c, which does not count beside two voters.
+        let unmet = v1::StatusResponse { sync_problem: "no standby can acknowledge".to_owned(), ..status.clone() };
+        assert_eq!(effect_of_vote(&unmet, "c", 2), ", but no standby can acknowledge");
+
+        status.members[0].set_sync_state(v1::SyncState::Sync);
+        assert_eq!(effect_of_vote(&status, "c", 1), ", and commits still wait for c");
+    }
 }
