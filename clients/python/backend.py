@@ -27,6 +27,9 @@ define(globals(), {descriptor!r})
 """
 
 
+prepare_metadata_for_build_wheel = maturin.prepare_metadata_for_build_wheel
+
+
 def build_wheel(*arguments: Any, **options: Any) -> str:
     generate()
     return str(maturin.build_wheel(*arguments, **options))

@@ -317,3 +317,17 @@ def test_one_client_serves_several_event_loops(db):
     asyncio.run(twin.close())
     with pytest.raises(errors.UsageError, match="closed"):
         asyncio.run(twin.get("n"))
+
+
+def test_a_stream_with_a_backlog_delivers_nothing_after_its_close(db):
+    start = db.put("k", "v").position
+    written = [db.put("k", bytes(1000)).position for _ in range(300)]
+    for count in range(1, 250, 3):
+        seen = []
+        watch = db.watch("k", after=start)
+        for commit in watch:
+            seen.append(commit.position)
+            if len(seen) == count:
+                watch.close()
+        assert seen == written[:count]
+        assert watch.position == seen[-1]

@@ -134,7 +134,20 @@ def test_a_closed_client_leaves_its_locks_to_expire(db):
         lock = other.lock("door", ttl=600)
         lock.acquire()
     assert lock.lease.remaining() == 0
+    assert lock.lost()
+    assert not lock.owned()
+    with pytest.raises(errors.LockLost):
+        lock.release()
     assert db.count(prefix("door/")) == 1
+
+
+def test_an_observer_that_pauses_gets_the_present_leader(db):
+    with db.observe("boss") as leaders, db.observe("boss") as eager:
+        assert next(leaders) is next(eager) is None
+        with db.election("boss", "gone"):
+            assert next(eager) == b"gone"
+        with db.election("boss", "present"):
+            assert next(leaders) == b"present"
 
 
 def test_a_leader_learns_of_its_loss_and_observers_of_each_leader(db):

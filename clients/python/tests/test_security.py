@@ -109,6 +109,18 @@ def test_a_password_file_is_read_again_after_a_refusal(admin, shop, tmp_path, re
     assert shop.put("shop/k", "v")
 
 
+def test_a_password_from_a_pipe_serves_several_clients(shop, monkeypatch):
+    readable, writable = os.pipe()
+    with open(readable), open(writable, "w") as pipe:
+        pipe.write("a long secret\n")
+        pipe.close()
+        monkeypatch.setenv("UNDERSTUDY_PASSWORD_FILE", f"/dev/fd/{readable}")
+        security = Security.from_environment()
+    for _ in range(2):
+        with Client(security=security) as db:
+            assert db.put("shop/k", "v")
+
+
 def test_children_work_with_tls_a_password_and_a_host_name(shop):
     endpoints = os.environ["UNDERSTUDY_ENDPOINTS"].replace("127.0.0.1", "localhost")
     program = [sys.executable, "-B", Path(__file__).parent / "programs/forks.py", "shop/", "10"]

@@ -9,8 +9,8 @@ use understudy_types::{Position, RequestId};
 pub use self::detailed::{Error, ErrorKind};
 pub(crate) use self::detailed::{misuse, tls_mismatch, two_clusters};
 
-/// The `precondition` of a transaction that others have kept from its commit.
-const CONFLICT: &str = "CONFLICT";
+/// What a transaction has `found` that others have kept from its commit.
+const CONFLICT: &str = "a conflict";
 
 /// The refusals, besides a failed precondition, that depend on the data and not on the request alone.
 const REASONS_OF_DATA: [Reason; 7] = [
@@ -76,11 +76,12 @@ impl ClientError {
     /// Whether [`crate::Client::transact`] has met conflicts until its deadline, so that the same call may succeed later. A
     /// compare of [`crate::Transaction::require`] that does not hold is no conflict.
     pub fn is_conflict(&self) -> bool {
-        matches!(self, Self::Aborted { precondition, .. } if precondition == CONFLICT)
+        matches!(self, Self::Aborted { found, .. } if &**found == CONFLICT)
     }
 
     pub(crate) fn conflict(message: String) -> Self {
-        Self::Aborted { key: String::new(), precondition: CONFLICT.to_owned(), found: "".into(), message }
+        let precondition = Reason::PreconditionFailed.to_string();
+        Self::Aborted { key: String::new(), precondition, found: CONFLICT.into(), message }
     }
 
     /// The variants are released and cannot gain a field, so `precondition` carries the stable name of the reason.

@@ -78,7 +78,7 @@ pub use kv::txn::{
 };
 pub use kv::write::{InDoubt, Write};
 pub use options::{EndpointError, Options, parse_endpoint};
-pub use security::Security;
+pub use security::{Security, read_password};
 pub use streams::slots::{Confirmer, ConsumeStream, Consumer};
 pub use streams::watch::{Change, Watch, WatchEvent, WatchStream};
 pub use understudy_api::error::{Reason, RpcError};

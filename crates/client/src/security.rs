@@ -72,7 +72,7 @@ impl Security {
     }
 
     /// Like [`Security::password`], with the password in a file of UTF-8. The client reads the file again when a node refuses the
-    /// password, so it follows a change.
+    /// password, so it follows a change. A pipe is read only once.
     #[must_use]
     pub fn password_file(self, user: impl Into<String>, file: impl Into<PathBuf>) -> Self {
         let identity =
@@ -131,8 +131,8 @@ impl Security {
     }
 }
 
-/// Blanks belong to the password. A byte order mark and line ends do not.
-pub(crate) fn read_password(file: &Path) -> Result<Zeroizing<String>, ClientError> {
+/// Reads a file as [`Security::password_file`] does. Blanks belong to the password, but a byte order mark and line ends do not.
+pub fn read_password(file: &Path) -> Result<Zeroizing<String>, ClientError> {
     let mut bytes = Zeroizing::new(Vec::new());
     let read = File::open(file).and_then(|opened| opened.take(PASSWORD_FILE_BYTES_MAX).read_to_end(&mut bytes));
     read.map_err(|error| ClientError::invalid(format!("cannot read the password file {}: {error}", file.display())))?;

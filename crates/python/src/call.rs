@@ -13,12 +13,14 @@ use opentelemetry::Context;
 use opentelemetry::trace::{FutureExt as _, SpanContext, TraceContextExt, TraceFlags};
 use parking_lot::Mutex;
 use pyo3::IntoPyObjectExt;
+use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use understudy_client::Error;
 
-use crate::convert::{CLOSED, exception, usage_error};
+use crate::convert::{exception, usage_error};
 use crate::engine::Engine;
+use crate::events::LogRecord;
 use crate::mailbox::Bell;
 use crate::process::Local;
 
@@ -40,6 +42,7 @@ struct Inner {
 enum State {
     New(BoxFuture<'static, Outcome>),
     Started(oneshot::Receiver<Outcome>),
+    Ended(Outcome),
     Over,
 }
 
@@ -117,38 +120,17 @@ impl Call {
         Ok(Job { engine: engine.clone(), is_write: *is_write, work, reply: Some(reply), waiter })
     }
 
-    /// `None` while the call is in progress.
-    fn poll(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
-        let inner = self.0.get()?;
-        let received = match &mut *inner.state.lock() {
-            State::Started(receiver) => receiver.try_recv(),
-            State::New(_) | State::Over => Err(TryRecvError::Closed),
-        };
-        if matches!(received, Err(TryRecvError::Empty)) {
-            return Ok(None);
-        }
-
-        inner.engine.events.log(py)?;
-        match received {
-            Ok(Ok(conversion)) => conversion(py).map(Some),
-            Ok(Err(error)) => Err(exception(py, &error)),
-            Err(_) if inner.engine.has_stopped() => Err(usage_error(CLOSED)),
-            Err(_) => {
-                Err(pyo3::exceptions::PyRuntimeError::new_err("the call has ended with a panic; please report this"))
+    /// Receives the outcome if it is there.
+    fn has_ended(&self) -> PyResult<bool> {
+        let mut state = self.0.get()?.state.lock();
+        if let State::Started(receiver) = &mut *state {
+            match receiver.try_recv() {
+                Ok(outcome) => *state = State::Ended(outcome),
+                Err(TryRecvError::Closed) => *state = State::Over,
+                Err(TryRecvError::Empty) => return Ok(false),
             }
         }
-    }
-
-    fn block(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let job = self.start(Waiter::Thread(thread::current()))?;
-        self.0.get()?.engine.runtime.spawn(job.run());
-        loop {
-            py.detach(|| thread::park_timeout(SIGNAL_INTERVAL));
-            py.check_signals()?;
-            if let Some(result) = self.poll(py)? {
-                return Ok(result);
-            }
-        }
+        Ok(true)
     }
 }
 
@@ -162,19 +144,45 @@ impl Call {
         let mut present = self.0.get()?.state.lock();
         *present = match std::mem::replace(&mut *present, State::Over) {
             State::New(work) => State::New(work.with_context(Context::new().with_remote_span_context(span)).boxed()),
-            other @ (State::Started(_) | State::Over) => other,
+            other @ (State::Started(_) | State::Ended(_) | State::Over) => other,
         };
         Ok(())
     }
 
-    /// Makes the call, and blocks until its result. An exception from a signal handler cancels it.
-    fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        self.block(py).inspect_err(|_| self.cancel())
+    /// Makes the call, and blocks until it has ended, or a signal handler raises an exception.
+    fn wait(&self, py: Python<'_>) -> PyResult<()> {
+        let job = self.start(Waiter::Thread(thread::current()))?;
+        self.0.get()?.engine.runtime.spawn(job.run());
+        loop {
+            py.detach(|| thread::park_timeout(SIGNAL_INTERVAL));
+            py.check_signals()?;
+            if self.has_ended()? {
+                return Ok(());
+            }
+        }
     }
 
-    /// The result of a call that a mailbox has reported.
+    /// Takes the events of the call's client, if there are any.
+    fn events(&self) -> PyResult<Option<Vec<LogRecord>>> {
+        Ok(self.0.get()?.engine.events.take())
+    }
+
+    /// Takes the result of a call that has ended.
     fn result(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        self.poll(py)?.ok_or_else(|| usage_error("the call has not ended"))
+        let inner = self.0.get()?;
+        if !self.has_ended()? {
+            return Err(usage_error("the call has not ended"));
+        }
+
+        let state = std::mem::replace(&mut *inner.state.lock(), State::Over);
+        match state {
+            State::Ended(Ok(conversion)) => conversion(py),
+            State::Ended(Err(error)) => Err(exception(py, &error)),
+            State::New(_) | State::Started(_) | State::Over => {
+                inner.engine.check_running()?;
+                Err(PyRuntimeError::new_err("the call has ended with a panic; please report this"))
+            }
+        }
     }
 
     fn cancel(&self) {

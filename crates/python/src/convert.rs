@@ -1,15 +1,16 @@
 //! Turns results and errors into the objects of the package.
 //!
-//! Results are built without running Python code, which is faster, and lets no signal handler interrupt a conversion.
+//! They are built without running Python code, so also without the `__init__` of their classes.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::{PyBytes, PyTuple};
+use pyo3::types::{PyBytes, PyDict, PyTuple, PyType};
 use pyo3::{IntoPyObjectExt, intern};
-use understudy_client::{Change, Error, ErrorKind, Item, Position, RpcError, WatchEvent};
+use understudy_api::convert;
+use understudy_client::{Change, Error, ErrorKind, InDoubt, Item, Position, RpcError, WatchEvent};
 use understudy_types::{Lsn, TimelineId};
 
 pub(crate) const CLOSED: &str = "the client is closed; create a new one";
@@ -35,8 +36,12 @@ pub(crate) fn duration(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds).unwrap_or_default()
 }
 
-/// The classes in `understudy._results`.
-struct Classes {
+static CLASSES: PyOnceLock<Classes> = PyOnceLock::new();
+
+/// The classes of the package.
+pub(crate) struct Classes {
+    /// By the name of a class, or of its reason.
+    exceptions: Py<PyDict>,
     new_tuple: Py<PyAny>,
     position: Py<PyAny>,
     entry: Py<PyAny>,
@@ -46,16 +51,16 @@ struct Classes {
 }
 
 impl Classes {
-    fn get(py: Python<'_>) -> PyResult<&'static Self> {
-        static CLASSES: PyOnceLock<Classes> = PyOnceLock::new();
-        if let Some(classes) = CLASSES.get(py) {
-            return Ok(classes);
-        }
+    fn get(py: Python<'_>) -> &'static Self {
+        CLASSES.get(py).expect("the module has loaded them")
+    }
 
-        // The import may release the GIL, so it must not happen while others wait for the cell.
+    pub(crate) fn load(py: Python<'_>) -> PyResult<()> {
+        let exceptions = py.import("understudy._failures")?.getattr("CLASSES")?.cast_into()?.unbind();
         let results = py.import("understudy._results")?;
         let class = |name| results.getattr(name).map(Bound::unbind);
         let classes = Self {
+            exceptions,
             new_tuple: py.get_type::<PyTuple>().getattr("__new__")?.unbind(),
             position: class("Position")?,
             entry: class("Entry")?,
@@ -63,7 +68,12 @@ impl Classes {
             change: class("Change")?,
             commit: class("Commit")?,
         };
-        Ok(CLASSES.get_or_init(py, || classes))
+        CLASSES.get_or_init(py, || classes);
+        Ok(())
+    }
+
+    fn exception<'py>(&self, py: Python<'py>, name: &str) -> PyResult<Bound<'py, PyType>> {
+        Ok(self.exceptions.bind(py).as_any().get_item(name)?.cast_into()?)
     }
 
     fn named_tuple<'py>(
@@ -99,12 +109,12 @@ into_python!(Change, change_object);
 into_python!(WatchEvent, commit_object);
 
 fn position_object(py: Python<'_>, position: Position) -> PyResult<Bound<'_, PyAny>> {
-    let classes = Classes::get(py)?;
+    let classes = Classes::get(py);
     classes.named_tuple(py, &classes.position, (position.timeline.get(), position.lsn.get()))
 }
 
 fn entry_object(py: Python<'_>, Item { key, value, version, info, .. }: Item) -> PyResult<Bound<'_, PyAny>> {
-    let classes = Classes::get(py)?;
+    let classes = Classes::get(py);
     let entry = classes.draft.bind(py).call0()?;
     entry.setattr(intern!(py, "key"), key)?;
     entry.setattr(intern!(py, "value"), value)?;
@@ -118,7 +128,7 @@ fn entry_object(py: Python<'_>, Item { key, value, version, info, .. }: Item) ->
 }
 
 fn change_object(py: Python<'_>, change: Change) -> PyResult<Bound<'_, PyAny>> {
-    let classes = Classes::get(py)?;
+    let classes = Classes::get(py);
     let pair = classes.named_tuple(py, &classes.change, (change.key, change.value))?;
     if let Some(previous) = change.previous {
         pair.setattr(intern!(py, "previous"), Native(previous))?;
@@ -130,7 +140,7 @@ fn change_object(py: Python<'_>, change: Change) -> PyResult<Bound<'_, PyAny>> {
 }
 
 fn commit_object(py: Python<'_>, event: WatchEvent) -> PyResult<Bound<'_, PyAny>> {
-    let classes = Classes::get(py)?;
+    let classes = Classes::get(py);
     let changes: Vec<_> = event.changes.into_iter().map(Native).collect();
     classes.named_tuple(py, &classes.commit, (Native(event.position), changes))
 }
@@ -140,17 +150,11 @@ pub(crate) fn exception(py: Python<'_>, error: &Error) -> PyErr {
 }
 
 fn exception_object<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>> {
-    let failures = py.import("understudy._failures")?;
     if let (Some(in_doubt), Some(cause)) = (error.in_doubt(), error.cause()) {
-        let write = &in_doubt.write;
-        let sent_at = in_doubt.sent_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-        let request = PyBytes::new(py, &write.encode());
-        let arguments =
-            (exception_object(py, cause)?, write.request_id(), write.method(), request, sent_at, write.is_idempotent());
-        return failures.call_method1("unknown", arguments);
+        return unknown_outcome(py, in_doubt, cause);
     }
 
-    let class = match error.kind() {
+    let kind = match error.kind() {
         ErrorKind::Unavailable => "Unavailable",
         ErrorKind::Unknown => "OutcomeUnknown",
         ErrorKind::Conflict => "Conflict",
@@ -159,14 +163,51 @@ fn exception_object<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, 
         ErrorKind::Refused | _ => "Refused",
     };
     let refusal = error.refusal().filter(|_| !matches!(error.kind(), ErrorKind::Tls | ErrorKind::Usage));
-    let reason = refusal.map(|refusal| refusal.reason.to_string()).unwrap_or_default();
-    failures.call_method1("known", (class, error.to_string(), reason, refusal.map(|refusal| &refusal.metadata)))
+
+    // The class of the reason must not contradict the kind, as that of the last refusal in an outage might.
+    let classes = Classes::get(py);
+    let of_kind = classes.exception(py, kind)?;
+    let of_reason = refusal.and_then(|refusal| classes.exception(py, &refusal.reason.to_string()).ok());
+    let class = of_reason.filter(|class| class.is_subclass(&of_kind).unwrap_or(false)).unwrap_or(of_kind);
+    new_exception(&class, &error.to_string(), refusal)
 }
 
-pyo3::import_exception!(understudy.errors, UsageError);
+fn unknown_outcome<'py>(py: Python<'py>, in_doubt: &InDoubt, cause: &Error) -> PyResult<Bound<'py, PyAny>> {
+    let write = &in_doubt.write;
+    let is_harmless = write.is_idempotent() && cause.kind() == ErrorKind::Unavailable;
+    let class = Classes::get(py).exception(py, if is_harmless { "Unconfirmed" } else { "OutcomeUnknown" })?;
+    let what = match convert::request_id(&write.request_id()) {
+        Ok(Some(request_id)) => format!("request {request_id}"),
+        Ok(None) | Err(_) => "the request".to_owned(),
+    };
 
-pub(crate) fn usage_error(message: &'static str) -> PyErr {
-    UsageError::new_err(message)
+    let message = format!("not known whether {what} took effect; ask with resolve(): {cause}");
+    let unknown = new_exception(&class, &message, cause.refusal())?;
+    unknown.setattr("request_id", write.request_id())?;
+    unknown.setattr("method", write.method())?;
+    unknown.setattr("request", PyBytes::new(py, &write.encode()))?;
+    unknown.setattr("sent_at", in_doubt.sent_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64())?;
+    unknown.setattr("__cause__", exception_object(py, cause)?)?;
+    Ok(unknown)
+}
+
+fn new_exception<'py>(
+    class: &Bound<'py, PyType>,
+    message: &str,
+    refusal: Option<&RpcError>,
+) -> PyResult<Bound<'py, PyAny>> {
+    let exception = class.call_method1("__new__", (class, message))?;
+    exception.setattr("reason", refusal.map(|refusal| refusal.reason.to_string()).unwrap_or_default())?;
+    exception.setattr("metadata", refusal.map(|refusal| refusal.metadata.clone()).unwrap_or_default())?;
+    Ok(exception)
+}
+
+/// Must be called by a Python thread.
+pub(crate) fn usage_error(message: &str) -> PyErr {
+    Python::attach(|py| {
+        let made = Classes::get(py).exception(py, "UsageError").and_then(|class| new_exception(&class, message, None));
+        made.map_or_else(|failure| failure, PyErr::from_value)
+    })
 }
 
 /// Must be called by a Python thread.

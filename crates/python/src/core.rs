@@ -59,6 +59,11 @@ impl From<Credentials> for Security {
     }
 }
 
+#[pyfunction]
+pub(crate) fn read_password(file: PathBuf) -> PyResult<String> {
+    Ok(understudy_client::read_password(&file).map_err(invalid_argument)?.as_str().to_owned())
+}
+
 /// The options of a read.
 #[pyclass(frozen, module = "understudy._native")]
 pub(crate) struct Reading {
@@ -119,6 +124,7 @@ impl Core {
     fn engine(&self) -> PyResult<Engine> {
         let state = self.state.lock();
         if state.is_closed {
+            drop(state);
             return Err(usage_error(CLOSED));
         }
         if let Some(engine) = state.engine.as_ref().and_then(Local::own) {

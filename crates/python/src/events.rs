@@ -5,7 +5,6 @@ use std::fmt::{self, Write};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use pyo3::prelude::*;
 use tracing::field::Field;
 use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
@@ -18,8 +17,11 @@ thread_local! {
     static OF_THREAD: OnceCell<Arc<Events>> = const { OnceCell::new() };
 }
 
+/// A level of `logging`, and a text.
+pub(crate) type LogRecord = (u8, String);
+
 #[derive(Default)]
-pub(crate) struct Events(Mutex<Vec<(Level, String)>>);
+pub(crate) struct Events(Mutex<Vec<LogRecord>>);
 
 impl Events {
     /// Takes the events of the calling thread from now on.
@@ -42,26 +44,17 @@ impl Events {
             };
             written.ok();
         });
+        let level = match level {
+            Level::ERROR => 40,
+            Level::WARN => 30,
+            Level::INFO => 20,
+            _ => 10,
+        };
         self.0.lock().push((level, text));
     }
 
-    pub(crate) fn log(&self, py: Python<'_>) -> PyResult<()> {
-        let events = std::mem::take(&mut *self.0.lock());
-        if events.is_empty() {
-            return Ok(());
-        }
-
-        let logger = py.import("logging")?.call_method1("getLogger", ("understudy",))?;
-        for (level, text) in events {
-            let method = match level {
-                Level::ERROR => "error",
-                Level::WARN => "warning",
-                Level::INFO => "info",
-                _ => "debug",
-            };
-            logger.call_method1(method, ("%s", text))?;
-        }
-        Ok(())
+    pub(crate) fn take(&self) -> Option<Vec<LogRecord>> {
+        Some(std::mem::take(&mut *self.0.lock())).filter(|events| !events.is_empty())
     }
 }
 

@@ -45,8 +45,7 @@ impl Element {
         match self {
             Self::Entry(item) => ELEMENT_BYTES + of_item(item),
             Self::Commit(event) => ELEMENT_BYTES + event.changes.iter().map(of_change).sum::<usize>(),
-            // The next leader is read only when this one was taken, so that a slow reader skips those in between.
-            Self::Leader(_) => QUEUE_BYTES_MAX,
+            Self::Leader(_) => ELEMENT_BYTES,
         }
     }
 
@@ -70,8 +69,13 @@ struct Queue {
     received: Position,
     /// The position before `elements`.
     taken: Position,
-    /// Comes after `elements`. An outage is forgotten when it ends.
+    /// Comes after `elements`.
     error: Option<Error>,
+    /// The program has asked for more than it has got, even if it no longer waits.
+    is_wanted: bool,
+    /// The stream is not read ahead, because its elements would become outdated.
+    is_lazy: bool,
+    /// Nothing is added afterwards. After `close`, it would follow a gap.
     has_ended: bool,
 }
 
@@ -81,6 +85,11 @@ impl Queue {
     }
 
     fn push(&mut self, (elements, position): Batch) {
+        if self.has_ended {
+            return;
+        }
+
+        self.is_wanted &= elements.is_empty();
         self.bytes += elements.iter().map(Element::bytes).sum::<usize>();
         self.elements.extend(elements);
         self.received = position;
@@ -90,13 +99,22 @@ impl Queue {
         }
     }
 
+    /// An outage concerns the program only if it has asked for more.
+    fn fail(&mut self, error: Error) {
+        if !self.has_ended && (self.is_wanted || error.kind() != ErrorKind::Unavailable) {
+            self.error = Some(error);
+            self.is_wanted = false;
+        }
+    }
+
     fn is_ready(&self) -> bool {
         !self.elements.is_empty() || self.error.is_some() || self.has_ended
     }
 
     /// After a refusal, the stream is tried again only if the program reads on.
     fn has_room(&self) -> bool {
-        self.bytes < QUEUE_BYTES_MAX && self.error.as_ref().is_none_or(|error| error.kind() == ErrorKind::Unavailable)
+        let is_refused = self.error.as_ref().is_some_and(|error| error.kind() != ErrorKind::Unavailable);
+        self.bytes < QUEUE_BYTES_MAX && !is_refused && (self.is_wanted || !self.is_lazy)
     }
 }
 
@@ -157,7 +175,7 @@ impl Feed {
         }
 
         let first = next(&mut leaders).await?;
-        let mut queue = Queue::at(first.1);
+        let mut queue = Queue { is_lazy: true, ..Queue::at(first.1) };
         queue.push(first);
         Ok(Self::new(
             engine,
@@ -204,7 +222,7 @@ async fn read_ahead(mut batches: stream::BoxStream<'static, Result<Batch, Error>
                 });
             }
             Some(Err(error)) => {
-                queue.send_modify(|queue| queue.error = Some(error));
+                queue.send_modify(|queue| queue.fail(error));
                 sleep(RETRY_PAUSE).await;
             }
             None => return queue.send_modify(|queue| queue.has_ended = true),
@@ -237,6 +255,11 @@ impl Feed {
     /// The result tells whether `take` has something to report.
     fn wait(&self, seconds: Option<f64>) -> PyResult<Call> {
         let inner = self.0.get()?;
+        inner.queue.send_if_modified(|queue| {
+            queue.is_wanted = !queue.is_ready();
+            queue.is_lazy
+        });
+
         let mut changes = inner.queue.subscribe();
         let limit = seconds.map_or(Duration::MAX, duration);
         Ok(Call::new(inner.engine.clone(), async move {

@@ -86,15 +86,20 @@ impl Held {
     }
 
     /// Ends a `with` block, and goes on in the background if that takes too long. The result is `false` if a lock may have been lost
-    /// meanwhile. An exception, which may be an interrupt or a cancellation, does not ask that, and does not wait long.
-    fn leave(&self, has_failed: bool) -> PyResult<Call> {
+    /// meanwhile. An exception, which may be an interrupt or a cancellation, does not ask that, and does not wait long. There
+    /// is no call if the client is closed, which has given up all that it held.
+    fn leave(&self, has_failed: bool) -> PyResult<Option<Call>> {
         let (engine, holding) = self.0.get()?.clone();
+        if engine.has_stopped() {
+            return Ok(None);
+        }
+
         let mut limit = engine.timeout.min(holding.lease().ttl());
         if has_failed {
             limit = limit.min(GRACE_TIME);
         }
 
-        Ok(Call::new(engine, async move {
+        Ok(Some(Call::new(engine, async move {
             let deadline = Instant::now() + limit;
             let was_held = match &holding {
                 Holding::Lock(lock) if !has_failed => lock.check().await,
@@ -102,7 +107,7 @@ impl Held {
             };
             timeout_at(deadline, holding.lease().end()).await.ok();
             was_held
-        }))
+        })))
     }
 
     fn token(&self) -> PyResult<u64> {
@@ -114,16 +119,21 @@ impl Held {
         Ok(v1::Compare::from(self.lock()?.1.guard()).encode_to_vec())
     }
 
-    fn check(&self) -> PyResult<Call> {
+    /// `None` if the client is closed.
+    fn check(&self) -> PyResult<Option<Call>> {
         let (engine, lock) = self.lock()?;
-        Ok(Call::new(engine, async move { lock.check().await }))
+        Ok((!engine.has_stopped()).then(|| Call::new(engine, async move { lock.check().await })))
     }
 
-    /// The result is `false` if the lock is still held after this time.
-    fn lost(&self, seconds: Option<f64>) -> PyResult<Call> {
+    /// The result is `false` if the lock is still held after this time. `None` if the client is closed.
+    fn lost(&self, seconds: Option<f64>) -> PyResult<Option<Call>> {
         let (engine, lock) = self.lock()?;
         let limit = seconds.map_or(Duration::MAX, duration);
-        Ok(Call::new(engine, async move {
+        if engine.has_stopped() {
+            return Ok(None);
+        }
+
+        Ok(Some(Call::new(engine, async move {
             let began = Instant::now();
             if let Ok(checked) = timeout(limit.max(CHECK_TIME_MIN), lock.check()).await {
                 checked?;
@@ -132,7 +142,7 @@ impl Held {
                 timeout(left, lock.lost()).await.ok();
             }
             Ok(!lock.is_held())
-        }))
+        })))
     }
 
     /// The result is `false` if the lock is lost.

@@ -12,10 +12,12 @@
 //! | `process` | what happens at a fork and at the exit |
 //! | `convert`, `events` | results, errors and log records for Python |
 //!
-//! Two rules keep the interpreter safe:
+//! Three rules keep the interpreter safe:
 //! - No thread of this crate takes the GIL, calls Python, or owns a Python object. Results wait until a Python thread takes them.
 //! - A Python thread holds a lock of this crate only while it holds the GIL and calls no Python. So a signal handler or a finalizer
 //!   can call the client, and no such lock is held at a fork.
+//! - This crate calls no function that is written in Python, except the signal handlers of the main thread. At the exit, CPython ends
+//!   a daemon thread wherever such a function gives up the GIL, and the process would crash if that unwound through Rust.
 
 mod call;
 mod convert;
@@ -36,7 +38,7 @@ mod _native {
     #[pymodule_export]
     use crate::call::Call;
     #[pymodule_export]
-    use crate::core::{Core, Reading};
+    use crate::core::{Core, Reading, read_password};
     #[pymodule_export]
     use crate::feed::{Confirmations, Feed};
     #[pymodule_export]
@@ -58,8 +60,8 @@ mod _native {
     const LOCK_NAME_BYTES_MAX: usize = understudy_types::lock_protocol::NAME_BYTES_MAX;
 
     #[pymodule_init]
-    fn init(_module: &Bound<'_, PyModule>) -> PyResult<()> {
+    fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
         crate::events::install();
-        Ok(())
+        crate::convert::Classes::load(module.py())
     }
 }

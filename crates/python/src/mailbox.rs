@@ -85,7 +85,7 @@ impl Mailbox {
     /// The numbers of the calls that have ended since the last time.
     fn receive(&self) -> PyResult<Vec<u64>> {
         let bell = &self.0.get()?.bell;
-        (&bell.receiver).read(&mut [0; 64]).ok();
+        while (&bell.receiver).read(&mut [0; 64]).is_ok_and(|count| count == 64) {}
         Ok(std::mem::take(&mut *bell.ended.lock()))
     }
 }

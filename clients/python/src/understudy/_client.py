@@ -12,7 +12,7 @@ from ._lease import Lease
 from ._lock import Election, Lock
 from ._native import Core, Reading
 from ._results import Entry, Outcome, Position, Transacted, outcome_of
-from ._security import Security, endpoint_list, with_whole_paths
+from ._security import Security, endpoint_list, for_the_core
 from ._session import Session
 from ._streams import Consumer, Leaders, Scan, Watch
 from ._transaction import Transaction, transact
@@ -45,7 +45,7 @@ class Client:
         `timeout` is for a whole call, with its retries. `read_preference` chooses the nodes for reads that are not
         linearizable. Without `discover`, the client uses no other addresses than the endpoints.
         """
-        security = with_whole_paths(_inputs.typed("security", security or Security.from_environment(), Security))
+        security = for_the_core(_inputs.typed("security", security or Security.from_environment(), Security))
         seconds = _inputs.seconds("timeout", timeout)
         self._read_defaults = (consistency, read_preference)
         self._default_reading = _inputs.reading(self._read_defaults)

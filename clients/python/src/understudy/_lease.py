@@ -37,6 +37,7 @@ class Lease:
     async def __aexit__(self, kind: object, *_: object) -> None:
         try:
             with suppress(Error):
-                await self._wait(self._held.leave(kind is not None))
+                if call := self._held.leave(kind is not None):
+                    await self._wait(call)
         finally:
             self._held.abandon()

@@ -77,17 +77,20 @@ class Lock:
     async def owned(self) -> bool:
         """Asks the cluster whether this contender still has the lock. Without an answer, its lease decides."""
         held = self._holding
-        return held is not None and await self._wait(held.check())
+        call = held.check() if held else None
+        return call is not None and await self._wait(call)
 
     async def lost(self, timeout: Time | None = None) -> bool:
         """Waits until the lock is lost, may be lost, or is released. Returns False if `timeout` has passed first."""
-        return await self._wait(self._held().lost(_inputs.optional_seconds("timeout", timeout, least=0)))
+        call = self._held().lost(_inputs.optional_seconds("timeout", timeout, least=0))
+        return call is None or await self._wait(call)
 
     async def release(self) -> None:
         """Raises `LockLost` if somebody else may have had the lock meanwhile."""
         held = self._held()
         try:
-            was_held = await self._wait(held.leave(False))
+            call = held.leave(False)
+            was_held = call is not None and await self._wait(call)
         finally:
             self._abandon(held)
         if not was_held:
@@ -105,7 +108,8 @@ class Lock:
         held = self._held()
         try:
             with suppress(Error):
-                await self._wait(held.leave(True))
+                if call := held.leave(True):
+                    await self._wait(call)
         finally:
             self._abandon(held)
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from ._native import read_password
 from .errors import InvalidArgument
 
 
@@ -42,6 +43,10 @@ class Security:
         user = _variable("USER")
         password = _variable("PASSWORD") if user else None
         password_file = _variable("PASSWORD_FILE") if user and password is None else None
+        if password_file and not os.path.isfile(path := os.path.expanduser(password_file)):
+            # A pipe has the password only once, but several clients may get this object.
+            password, password_file = read_password(path), None
+
         token = None if password or password_file else _variable("TOKEN")
         allows_cleartext = _variable("ALLOW_CLEARTEXT_PASSWORD") or ""
         return cls(
@@ -56,11 +61,11 @@ class Security:
         )
 
 
-def with_whole_paths(security: Security) -> Security:
-    """The core reads the files again later, when the program may be in another directory."""
+def for_the_core(security: Security) -> Security:
+    """The paths become absolute, because the core reads the files again later, perhaps from another directory."""
 
-    def whole(path: str | Path | None) -> Path | None:
-        return Path(path).expanduser().absolute() if path else None
+    def whole(path: str | Path | None) -> str | None:
+        return str(Path(path).expanduser().absolute()) if path else None
 
     return replace(
         security,
@@ -68,6 +73,7 @@ def with_whole_paths(security: Security) -> Security:
         cert=whole(security.cert),
         key=whole(security.key),
         password_file=whole(security.password_file),
+        allow_cleartext_password=bool(security.allow_cleartext_password),
     )
 
 

@@ -9,16 +9,15 @@ from __future__ import annotations
 import asyncio
 import atexit
 import itertools
+import logging
 import os
 import sys
 import weakref
 from collections.abc import Coroutine
-from contextlib import suppress
 from typing import Any, Protocol, TypeVar, cast
 
 from . import _native
 from ._native import Call, Mailbox
-from .errors import UsageError
 
 T = TypeVar("T")
 
@@ -27,6 +26,7 @@ class Wait(Protocol):
     def __call__(self, call: Call[T], /) -> Coroutine[Any, Any, T]: ...
 
 
+_log = logging.getLogger("understudy")
 _numbers = itertools.count()
 
 
@@ -54,7 +54,7 @@ async def in_task(call: Call[T]) -> T:
             loop.call_soon(tasks.send)
             tasks.is_sending = True
         await ended
-        return call.result()
+        return _result(call)
     except BaseException:
         call.cancel()
         tasks.waiting.pop(number, None)
@@ -65,10 +65,22 @@ async def in_thread(call: Call[T]) -> T:
     if "opentelemetry.trace" in sys.modules:
         _trace(call)
 
-    # A server may patch its worker after the client was created.
-    if "gevent.monkey" in sys.modules and (greenlets := _Greenlets.of_thread()):
-        return greenlets.wait(call)
-    return call.wait()
+    try:
+        # A server may patch its worker after the client was created.
+        if "gevent.monkey" in sys.modules and (greenlets := _Greenlets.of_thread()):
+            greenlets.wait(call)
+        else:
+            call.wait()
+        return _result(call)
+    except BaseException:
+        call.cancel()
+        raise
+
+
+def _result(call: Call[T]) -> T:
+    for level, text in call.events() or ():
+        _log.log(level, "%s", text)
+    return call.result()
 
 
 class _Tasks:
@@ -115,7 +127,7 @@ class _Greenlets:
             greenlets = hub.understudy = _Greenlets(hub)
         return greenlets
 
-    def wait(self, call: Call[T]) -> T:
+    def wait(self, call: Call[object]) -> None:
         gevent = sys.modules["gevent"]
         number = next(_numbers)
         try:
@@ -125,10 +137,6 @@ class _Greenlets:
             if not self._watcher.active:
                 self._watcher.start(self._wake)
             waiter.get()
-            return call.result()
-        except BaseException:
-            call.cancel()
-            raise
         finally:
             self._waiting.pop(number, None)
             # An active watcher would keep `gevent.wait` from returning.
@@ -155,8 +163,7 @@ def _trace(call: Call[object]) -> None:
 @atexit.register
 def _flush() -> None:
     for call in _native.flush_all():
-        with suppress(UsageError):
-            call.wait()
+        call.wait()
 
 
 os.register_at_fork(before=_native.pause_for_fork, after_in_parent=_native.resume_after_fork)

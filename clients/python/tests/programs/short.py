@@ -1,9 +1,11 @@
 """Exits with calls in flight. The bits of the argument choose between threads and tasks, a fork, and `close`."""
 
 import asyncio
+import logging
 import os
 import sys
 import threading
+import time
 import warnings
 from contextlib import suppress
 
@@ -15,10 +17,15 @@ has_begun = threading.Event()
 
 
 def repeat(call):
-    with suppress(understudy.Error):
-        while True:
+    while True:
+        with suppress(understudy.Error):
             call()
-            has_begun.set()
+        has_begun.set()
+
+
+class SlowHandler(logging.Handler):
+    def handle(self, _):
+        time.sleep(0.02)
 
 
 async def leave_tasks_behind():
@@ -32,7 +39,16 @@ if VARIANT & 1:
     asyncio.run(leave_tasks_behind())
 else:
     watch = db.watch("idle")
-    for call in (lambda: db.increment("n"), lambda: list(db.scan(understudy.Range())), lambda: watch.poll(60)):
+    logging.getLogger("understudy").addHandler(SlowHandler())
+    logging.getLogger("understudy").setLevel(logging.DEBUG)
+    logging.getLogger("understudy").propagate = False
+    for call in (
+        lambda: db.increment("n"),
+        lambda: list(db.scan(understudy.Range())),
+        lambda: watch.poll(60),
+        lambda: db.get("k", token=b"garbled"),
+        lambda: db.put("missing", "v", must_exist=True),
+    ):
         threading.Thread(target=repeat, args=[call], daemon=True).start()
     has_begun.wait()
 

@@ -47,7 +47,7 @@ pub enum ReadLevel {
 pub enum ReadFrom {
     /// The primary and all streaming standbys
     Any,
-    /// The primary
+    /// The primary, or a standby while the primary does not answer
     Primary,
     /// Streaming standbys, or the primary if none answers
     #[value(alias = "prefer_standby")]

@@ -124,13 +124,17 @@ impl Account {
     /// Returns whether the file has another password now.
     async fn read_file_again(&self) -> bool {
         let Some(file) = self.file.clone() else { return false };
-        match tokio::task::spawn_blocking(move || read_password(&file)).await {
-            Ok(Ok(password)) => std::mem::replace(&mut *self.password.lock(), password.clone()) != password,
-            Ok(Err(error)) => {
+        // A pipe has nothing more, and an empty file is being written.
+        let read = move || file.is_file().then(|| read_password(&file));
+        match tokio::task::spawn_blocking(read).await {
+            Ok(Some(Ok(password))) if !password.is_empty() => {
+                std::mem::replace(&mut *self.password.lock(), password.clone()) != password
+            }
+            Ok(Some(Err(error))) => {
                 tracing::warn!(%error, "cannot read the password file again; using the earlier password");
                 false
             }
-            Err(_) => false,
+            Ok(_) | Err(_) => false,
         }
     }
 

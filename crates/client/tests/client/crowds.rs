@@ -19,7 +19,7 @@ async fn leases_share_their_renewals_and_one_that_is_gone_is_lost_alone() {
     let (cluster, client) = start().await;
     let mut leases = try_join_all((0..50).map(|_| client.hold_lease(Duration::from_secs(6)))).await.unwrap();
     let gone = leases.pop().unwrap();
-    cluster.leases().send_modify(|known| drop(known.remove(&gone.id())));
+    cluster.leases().send_modify(|known| known.retain(|id, _| *id != gone.id()));
 
     gone.lost().await;
     cluster.leases().subscribe().wait_for(|known| known.values().all(|renewals| *renewals > 0)).await.unwrap();

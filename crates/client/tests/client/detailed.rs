@@ -16,7 +16,8 @@ const HOUR: Duration = Duration::from_secs(3_600);
 fn start() -> (Cluster, Session) {
     let cluster = Cluster::start(3, Some(0));
     let options = Options { deadline: HOUR, ..Options::default() };
-    let client = Builder::new(cluster.addresses(), options, Security::new()).unwrap().build().unwrap();
+    let client =
+        Builder::new(cluster.addresses(), options, Security::new()).expect("endpoints").build().expect("no files");
     (cluster, client.session())
 }
 
@@ -27,7 +28,7 @@ fn increment_step() -> v1::Step {
 fn increment() -> Write {
     let txn = v1::Txn { then: vec![increment_step()], ..Default::default() };
     let request = v1::TxnRequest { txn: Some(txn), ..Default::default() };
-    Write::decode("Kv/Txn", prost::Message::encode_to_vec(&request).into()).unwrap()
+    Write::decode("Kv/Txn", prost::Message::encode_to_vec(&request).into()).expect("a transaction")
 }
 
 fn cancelled() -> Step {
