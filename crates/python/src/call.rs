@@ -111,13 +111,16 @@ impl Call {
         Self(Local::new(Inner { engine, is_write, state: Mutex::new(State::New(work.boxed())) }))
     }
 
-    pub(crate) fn start(&self, waiter: Waiter) -> PyResult<Job> {
-        let Inner { engine, is_write, state } = self.0.get()?;
+    /// `None` unless the call is new.
+    pub(crate) fn start(&self, waiter: Waiter) -> Option<Job> {
+        let Inner { engine, is_write, state } = self.0.own()?;
+        let mut state = state.lock();
+        let State::New(work) = &mut *state else { return None };
+
+        let work = std::mem::replace(work, std::future::pending().boxed());
         let (reply, receiver) = oneshot::channel();
-        let State::New(work) = std::mem::replace(&mut *state.lock(), State::Started(receiver)) else {
-            return Err(usage_error("the call has begun already"));
-        };
-        Ok(Job { engine: engine.clone(), is_write: *is_write, work, reply: Some(reply), waiter })
+        *state = State::Started(receiver);
+        Some(Job { engine: engine.clone(), is_write: *is_write, work, reply: Some(reply), waiter })
     }
 
     /// Receives the outcome if it is there.
@@ -151,8 +154,9 @@ impl Call {
 
     /// Makes the call, and blocks until it has ended, or a signal handler raises an exception.
     fn wait(&self, py: Python<'_>) -> PyResult<()> {
-        let job = self.start(Waiter::Thread(thread::current()))?;
-        self.0.get()?.engine.runtime.spawn(job.run());
+        if let Some(job) = self.start(Waiter::Thread(thread::current())) {
+            self.0.get()?.engine.runtime.spawn(job.run());
+        }
         loop {
             py.detach(|| thread::park_timeout(SIGNAL_INTERVAL));
             py.check_signals()?;

@@ -34,12 +34,7 @@ impl Bell {
 
 /// One for each loop of asyncio or hub of gevent.
 #[pyclass(frozen, module = "understudy._native")]
-pub(crate) struct Mailbox(Local<Inner>);
-
-struct Inner {
-    bell: Arc<Bell>,
-    posted: Mutex<Vec<Job>>,
-}
+pub(crate) struct Mailbox(Local<Arc<Bell>>);
 
 #[pymethods]
 impl Mailbox {
@@ -48,8 +43,7 @@ impl Mailbox {
         let (sender, receiver) = UnixStream::pair()?;
         sender.set_nonblocking(true)?;
         receiver.set_nonblocking(true)?;
-        let bell = Arc::new(Bell { ended: Mutex::default(), sender, receiver });
-        Ok(Self(Local::new(Inner { bell, posted: Mutex::default() })))
+        Ok(Self(Local::new(Arc::new(Bell { ended: Mutex::default(), sender, receiver }))))
     }
 
     fn is_inherited(&self) -> bool {
@@ -57,21 +51,16 @@ impl Mailbox {
     }
 
     fn fileno(&self) -> PyResult<RawFd> {
-        Ok(self.0.get()?.bell.receiver.as_raw_fd())
+        Ok(self.0.get()?.receiver.as_raw_fd())
     }
 
-    /// The call begins with the next `send`.
-    fn post(&self, call: &Call, number: u64) -> PyResult<()> {
-        let inner = self.0.get()?;
-        let job = call.start(Waiter::Mailbox(Arc::clone(&inner.bell), number))?;
-        inner.posted.lock().push(job);
-        Ok(())
-    }
-
-    /// Hands over the calls of one turn of the loop. Each engine is woken once, and sends its calls together.
-    fn send(&self) {
-        let Some(inner) = self.0.own() else { return };
-        let mut posted = std::mem::take(&mut *inner.posted.lock());
+    /// Starts the calls of one turn of the loop, except those that are cancelled. Each engine is woken once, and sends its calls
+    /// together.
+    fn send(&self, calls: Vec<(u64, Bound<'_, Call>)>) {
+        let Some(bell) = self.0.own() else { return };
+        let start =
+            |(number, call): &(u64, Bound<'_, Call>)| call.get().start(Waiter::Mailbox(Arc::clone(bell), *number));
+        let mut posted: Vec<Job> = calls.iter().filter_map(start).collect();
         while let Some(engine) = posted.first().map(|job| job.engine.clone()) {
             let jobs: Vec<Job> = posted.extract_if(.., |job| std::ptr::eq(&*job.engine, &*engine)).collect();
             engine.runtime.spawn(async move {
@@ -84,7 +73,7 @@ impl Mailbox {
 
     /// The numbers of the calls that have ended since the last time.
     fn receive(&self) -> PyResult<Vec<u64>> {
-        let bell = &self.0.get()?.bell;
+        let bell = self.0.get()?;
         while (&bell.receiver).read(&mut [0; 64]).is_ok_and(|count| count == 64) {}
         Ok(std::mem::take(&mut *bell.ended.lock()))
     }

@@ -49,15 +49,17 @@ async def in_task(call: Call[T]) -> T:
     number = next(_numbers)
     try:
         ended = tasks.waiting[number] = loop.create_future()
-        tasks.mailbox.post(call, number)
-        if not tasks.is_sending:
+        if not tasks.unsent:
             loop.call_soon(tasks.send)
-            tasks.is_sending = True
+        tasks.unsent.append((number, call, ended))
         await ended
         return _result(call)
     except BaseException:
         call.cancel()
         tasks.waiting.pop(number, None)
+        # Ctrl-C may have ended the callback that was to send them, and later calls would rely on it.
+        if tasks.unsent:
+            tasks.send()
         raise
 
 
@@ -89,12 +91,12 @@ class _Tasks:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.mailbox = Mailbox()
         self.waiting: dict[int, asyncio.Future[None]] = {}
-        self.is_sending = False
+        self.unsent: list[tuple[int, Call[object], asyncio.Future[None]]] = []
         loop.add_reader(self.mailbox.fileno(), self._wake)
 
     def send(self) -> None:
-        self.is_sending = False
-        self.mailbox.send()
+        unsent, self.unsent = self.unsent, []
+        self.mailbox.send([(number, call) for number, call, ended in unsent if not ended.cancelled()])
 
     def _wake(self) -> None:
         for number in self.mailbox.receive():
@@ -109,6 +111,7 @@ class _Greenlets:
     def __init__(self, hub: Any) -> None:
         self._mailbox = Mailbox()
         self._waiting: dict[int, Any] = {}
+        self._unsent: list[tuple[int, Call[object]]] = []
         self._watcher = hub.loop.io(self._mailbox.fileno(), 1)
 
     @staticmethod
@@ -132,8 +135,9 @@ class _Greenlets:
         number = next(_numbers)
         try:
             waiter = self._waiting[number] = sys.modules["gevent.hub"].Waiter()
-            self._mailbox.post(call, number)
-            gevent.get_hub().loop.run_callback(self._mailbox.send)
+            if not self._unsent:
+                gevent.get_hub().loop.run_callback(self._send)
+            self._unsent.append((number, call))
             if not self._watcher.active:
                 self._watcher.start(self._wake)
             waiter.get()
@@ -142,6 +146,10 @@ class _Greenlets:
             # An active watcher would keep `gevent.wait` from returning.
             if not self._waiting:
                 self._watcher.stop()
+
+    def _send(self) -> None:
+        unsent, self._unsent = self._unsent, []
+        self._mailbox.send(unsent)
 
     def _wake(self) -> None:
         """After a fork, the socket belongs to the parent, and each call raises `UsageError`."""
