@@ -87,7 +87,7 @@ impl Provider {
             "PostgreSQL" => self.pass("UNDERSTUDY_POSTGRES", conda(prerequisites::postgres()?)?),
             "Python" => {
                 if !self.is_all_built {
-                    cargo::checked(self.profile.build_command(&[]).arg("--lib"))?;
+                    cargo::checked(self.profile.cargo("build").args(["--workspace", "--tests", "--lib"]))?;
                 }
                 self.pass("UNDERSTUDY_PYTHON", python::with_client(self.profile)?);
             }
