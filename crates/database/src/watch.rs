@@ -8,13 +8,14 @@
 //! ```
 //!
 //! A watcher has no queue and no task. Between two calls it holds only its keys and its position, however far it is
-//! behind. It reads the WAL itself until it reaches the kept pages again.
+//! behind. It reads the WAL itself until it reaches the kept pages again, and leaves what it has read to other late watchers.
 //!
 //! Every position that a watch reports is visible, and comes after all changes up to it. A failover takes none of them
 //! back (INV-VISIBLE), so a new watch after that position continues on any node without a hole or a repeat. Where a
 //! failover may lose data, the position is then refused as abandoned.
 
 mod dispatcher;
+mod earlier;
 mod group;
 mod index;
 mod page;
@@ -280,8 +281,7 @@ impl Watch {
             let engine = dispatcher.engine()?;
             let mut pages: Vec<Arc<Page>> = pages.iter().map_while(Weak::upgrade).collect();
             if pages.is_empty() {
-                let changes = engine.changes(after.lsn, PAGE_BYTES).map_err(|error| changes_error(after, &error))?;
-                pages.extend(changes.map(|changes| Arc::new(Page::new(after.lsn, changes))));
+                pages.extend(dispatcher.earlier_page(&engine, after)?);
             }
             let previous = with_previous.then_some(|key: &[u8], at: Lsn| engine.get(key, at));
             let batch = Batch::new(after, bytes_max).fill(pages.iter().map(|page| &**page), &ranges, previous);

@@ -17,6 +17,7 @@ use understudy_engine::Engine;
 use understudy_store::KeySet;
 use understudy_types::{Lsn, Position, WatchExt, run_blocking};
 
+use super::earlier::EarlierPages;
 use super::index::Index;
 use super::page::{PAGE_BYTES, Page};
 use super::{OPERATION, changes_error};
@@ -33,6 +34,7 @@ pub(super) type WatcherId = u64;
 /// Dropping the last handle ends the task.
 pub(super) struct Dispatcher {
     shared: Arc<Shared>,
+    pages_bytes_max: usize,
     _running: DropGuard,
 }
 
@@ -46,6 +48,8 @@ struct State {
     /// Without gaps, up to `dispatched`.
     pages: VecDeque<Arc<Page>>,
     pages_bytes: usize,
+    /// They take only the room that `pages` leave.
+    earlier: EarlierPages,
     index: Index,
     watchers: BTreeMap<WatcherId, Slot>,
     /// These watchers are woken by the next page, whatever its keys.
@@ -98,6 +102,7 @@ impl Dispatcher {
             engine: Ok(engine.clone()),
             pages: VecDeque::new(),
             pages_bytes: 0,
+            earlier: EarlierPages::default(),
             index: Index::default(),
             watchers: BTreeMap::new(),
             awaiting_page: BTreeSet::new(),
@@ -113,11 +118,28 @@ impl Dispatcher {
             };
             of_task.end(error);
         }));
-        Arc::new(Self { shared, _running: unused.drop_guard() })
+        Arc::new(Self { shared, pages_bytes_max, _running: unused.drop_guard() })
     }
 
     pub fn engine(&self) -> Result<Engine, RpcError> {
         self.shared.lock().engine.clone()
+    }
+
+    /// The changes after a position that the newest pages lack; `None` if there are none yet. Blocks on IO.
+    pub fn earlier_page(&self, engine: &Engine, after: Position) -> Result<Option<Arc<Page>>, RpcError> {
+        if let Some(page) = self.shared.lock().earlier.find(after.lsn) {
+            return Ok(Some(page));
+        }
+
+        let changes = engine.changes(after.lsn, PAGE_BYTES).map_err(|error| changes_error(after, &error))?;
+        let page = changes.map(|changes| Arc::new(Page::new(after.lsn, changes)));
+        if let Some(page) = &page {
+            let mut state = self.shared.lock();
+            let room = self.pages_bytes_max.saturating_sub(state.pages_bytes);
+            state.earlier.insert(Arc::clone(page));
+            state.earlier.shrink_to(room);
+        }
+        Ok(page)
     }
 
     /// Adds a watcher that wants the changes after `after`.
@@ -186,6 +208,7 @@ impl Shared {
         }
         state.pages_bytes += page.memory_bytes;
         state.pages.push_back(Arc::clone(&page));
+        state.earlier.shrink_to(pages_bytes_max.saturating_sub(state.pages_bytes));
         drop(guard);
         wakers.into_iter().for_each(Waker::wake);
     }
@@ -213,6 +236,7 @@ impl Shared {
         state.engine = Err(error);
         state.pages.clear();
         state.pages_bytes = 0;
+        state.earlier.shrink_to(0);
         state.watchers.values_mut().for_each(Slot::wake);
     }
 }
