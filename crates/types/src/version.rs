@@ -27,6 +27,8 @@ pub enum Feature {
     Changes,
     /// A non-voter of a sole voter is on the sync list.
     SyncSpare,
+    /// The liveness note in a repository changes its name regularly.
+    RotatedLivenessNotes,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -107,7 +109,7 @@ impl Feature {
     pub const fn since(self) -> ClusterVersion {
         match self {
             Self::Changes => ClusterVersion::OLDEST,
-            Self::SyncSpare => ClusterVersion(14),
+            Self::SyncSpare | Self::RotatedLivenessNotes => ClusterVersion(14),
         }
     }
 }
@@ -131,6 +133,7 @@ impl fmt::Display for Feature {
         f.write_str(match self {
             Self::Changes => "a change of the cluster",
             Self::SyncSpare => "a synchronous spare",
+            Self::RotatedLivenessNotes => "the rotation of liveness notes",
         })
     }
 }
