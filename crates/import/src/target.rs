@@ -62,7 +62,7 @@ impl Target {
             leases: Leases::new(client.clone(), source),
             client,
             first_commit: OnceLock::new(),
-            series: Series::default(),
+            series: Series::bulk(),
             removed: AtomicU64::new(0),
         }
     }

@@ -13,11 +13,11 @@ use tokio::time::Instant;
 use understudy_api::error::RpcError;
 use understudy_api::v1;
 use understudy_database::Database;
-use understudy_database::write::{Grouping, WriteRequest};
+use understudy_database::write::{Grouping, WriteRequest, random_request_id};
 use understudy_engine::{Action, Cursor, Engine, FirstCopy, KeyChange, Merge, Part, Receipt, SLOT_STEP_BYTES};
 use understudy_rules::access::Caller;
 use understudy_rules::writes::Flow;
-use understudy_types::Position;
+use understudy_types::{Position, RequestId};
 
 use crate::live::{Worker, is_copied};
 use crate::wire;
@@ -126,6 +126,11 @@ impl<'a> Pipeline<'a> {
 
     fn request(&mut self, (to, changes): Step, receipts: Vec<Receipt>) -> WriteRequest {
         let from = std::mem::replace(&mut self.cursor, to.clone());
+        // The keys of a page do not belong together, which an undo learns from the request id. A single change needs no
+        // mark, and the largest value leaves no room for one.
+        let is_bulk = matches!(from.copy, FirstCopy::From(_)) && changes.len() > 1;
+        let request_id = if is_bulk { random_request_id().ok().map(RequestId::marked_as_bulk) } else { None };
+
         let merge = Merge {
             name: self.worker.name.clone(),
             id: self.worker.subscription.id,
@@ -135,7 +140,11 @@ impl<'a> Pipeline<'a> {
             changes,
             receipts,
         };
-        WriteRequest { flow: Flow::Subscription(merge.id), ..WriteRequest::new(Action::Merge(Arc::new(merge))) }
+        WriteRequest {
+            request_id,
+            flow: Flow::Subscription(merge.id),
+            ..WriteRequest::new(Action::Merge(Arc::new(merge)))
+        }
     }
 }
 

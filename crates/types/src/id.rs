@@ -130,6 +130,8 @@ pub struct RequestId([u8; 16]);
 impl RequestId {
     /// The ids of a deliberate series are at least this far apart. That tells them from ids that a program merely numbers.
     pub const SERIES_STEP: u128 = 1 << 16;
+    /// The first and the last bytes of a bulk id. No id that begins with the time has them, and one in 2^32 random ids.
+    const BULK_MARK: [u8; 2] = [0xB0, 0x1C];
 
     pub const fn new(bytes: [u8; 16]) -> Self {
         Self(bytes)
@@ -141,6 +143,18 @@ impl RequestId {
         const SERIES_BYTES: usize = 10;
         self.0[..SERIES_BYTES].copy_from_slice(&other.0[..SERIES_BYTES]);
         self
+    }
+
+    /// This id with the mark of a commit whose keys do not belong together. An undo may take back a part of such a commit.
+    #[must_use]
+    pub fn marked_as_bulk(mut self) -> Self {
+        self.0[..2].copy_from_slice(&Self::BULK_MARK);
+        self.0[14..].copy_from_slice(&Self::BULK_MARK);
+        self
+    }
+
+    pub fn is_bulk(self) -> bool {
+        self == self.marked_as_bulk()
     }
 
     pub const fn as_bytes(&self) -> &[u8; 16] {
@@ -183,6 +197,16 @@ mod tests {
         let request = RequestId::new(*b"0123456789abcdef");
         assert_eq!(request.to_string().parse(), Ok(request));
         assert_eq!("30313233-3435-3637-3839-616263646566".parse(), Ok(request));
+    }
+
+    #[test]
+    fn a_bulk_id_has_its_mark_at_both_ends() {
+        let marked = RequestId::new([0x11; 16]).marked_as_bulk();
+        assert_eq!(marked.to_string(), "b01c111111111111111111111111b01c");
+        assert!(marked.is_bulk());
+        for text in ["b01c1111111111111111111111111111", "1111111111111111111111111111b01c"] {
+            assert!(!text.parse::<RequestId>().unwrap().is_bulk(), "{text}");
+        }
     }
 
     #[test]

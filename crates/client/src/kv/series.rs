@@ -26,6 +26,12 @@ impl Default for Series {
 }
 
 impl Series {
+    /// A series of commits whose keys do not belong together. An undo may take back a part of each, and not only all or nothing.
+    pub fn bulk() -> Self {
+        let first = RequestId::new(Self::default().first_id.to_be_bytes()).marked_as_bulk();
+        Self { first_id: u128::from_be_bytes(*first.as_bytes()), count: Arc::default() }
+    }
+
     /// An empty commit.
     pub fn commit(&self) -> Commit {
         let mut commit = Commit::new();
@@ -43,5 +49,20 @@ impl Series {
     fn next_id(&self) -> RequestId {
         let number = u128::from(self.count.fetch_add(1, Ordering::Relaxed));
         RequestId::new(self.first_id.wrapping_add(number * RequestId::SERIES_STEP).to_be_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_bulk_series_marks_its_commits() {
+        for (series, is_bulk) in [(Series::default(), false), (Series::bulk(), true)] {
+            let [first, second] = [series.next_id(), series.next_id()];
+            assert_ne!(first, second);
+            assert_eq!(second.in_series_of(first), second);
+            assert_eq!([first.is_bulk(), second.is_bulk()], [is_bulk; 2]);
+        }
     }
 }

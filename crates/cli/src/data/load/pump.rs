@@ -61,7 +61,7 @@ impl Pump {
             mode: Mode {
                 level: args.durability,
                 if_absent: args.if_absent,
-                series: Series::default(),
+                series: Series::bulk(),
                 pace: Pace::default(),
             },
             in_flight_max: usize::from(args.in_flight),

@@ -147,7 +147,7 @@ impl Client {
         mut progress: impl FnMut(Position),
     ) -> Result<Deleted, ClientError> {
         let mut count = 0;
-        let series = Series::default();
+        let series = Series::bulk();
         loop {
             let txn = series.txn().then(Step::delete_range(keys.clone()).limit(DELETE_KEYS_MAX));
             let outcome = self.bulk_txn(txn).await?;
