@@ -98,9 +98,14 @@ fn grouped<K: Ord>(
 
 /// Each certificate has its own lifetime, so a CA is reported in time even if those of the servers are renewed every day.
 fn of_certificates(status: &v1::StatusResponse, now_ms: i64) -> Vec<Finding> {
-    let own = grouped(status, |security| due_ms(security.certificates.first()?, now_ms));
-    let authorities =
-        grouped(status, |security| security.certificates.iter().skip(1).filter_map(|ca| due_ms(ca, now_ms)).min());
+    let ca_due_ms =
+        |security: &v1::NodeSecurity| security.certificates.iter().skip(1).filter_map(|ca| due_ms(ca, now_ms)).min();
+    let authorities = grouped(status, ca_due_ms);
+    // A renewal does not help a certificate that ends with its CA.
+    let own = grouped(status, |security| {
+        let own_ms = due_ms(security.certificates.first()?, now_ms)?;
+        ca_due_ms(security).is_none_or(|ca_ms| own_ms < ca_ms).then_some(own_ms)
+    });
     let finding = |kind: Kind<'_>, what: &str, advice: &str, (expires_ms, names): (i64, Vec<&str>)| {
         let (names, time) = (names.join(", "), convert::timestamp_from_millis(expires_ms));
         match expires_ms <= now_ms {
@@ -194,6 +199,12 @@ mod tests {
             found(true, &security, 351 * DAY_MS),
             ["!the certificate of a, b expired at 1970-12-18T00:00:00Z", ca]
         );
+    }
+
+    #[test]
+    fn a_certificate_that_ends_with_its_ca_is_not_reported_for_renewal() {
+        let security = v1::NodeSecurity { certificates: vec![valid(0, 364); 2], ..Default::default() };
+        assert_eq!(found(true, &security, 350 * DAY_MS), ["the CA of a, b expires at 1970-12-31T00:00:00Z"]);
     }
 
     #[test]

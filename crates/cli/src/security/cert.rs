@@ -105,9 +105,11 @@ fn read_ca(dir: &Path) -> anyhow::Result<Ca> {
     Ok(ca)
 }
 
-fn within(ca: &Ca, days: u32) -> anyhow::Result<Validity> {
-    let validity = Validity::days(days);
-    Ok(Validity { until: validity.until.min(ca.expires_at()?), ..validity })
+/// Without `days`, the period ends with the CA: certificates that are made together would otherwise stop all nodes on an earlier day.
+fn within(ca: &Ca, days: Option<u32>) -> anyhow::Result<Validity> {
+    let end = ca.expires_at()?;
+    let until = days.map_or(end, |days| Validity::days(days).until.min(end));
+    Ok(Validity { until, ..Validity::days(0) })
 }
 
 fn add_pair(files: &mut Files, stem: &str, issued: IssuedCert) {
@@ -119,7 +121,7 @@ fn for_nodes(nodes: &[NodeHosts], args: &IssueArgs) -> anyhow::Result<Made> {
     let dir = &args.place.dir;
     let mut files = Files::new(dir)?;
     let has_ca = [CA_CERT, CA_KEY].iter().any(|name| dir.join(name).symlink_metadata().is_ok());
-    let ca = if has_ca { read_ca(dir)? } else { new_ca(&mut files, CA_DAYS.max(args.days))? };
+    let ca = if has_ca { read_ca(dir)? } else { new_ca(&mut files, CA_DAYS.max(args.days.unwrap_or(0)))? };
     let validity = within(&ca, args.days)?;
     for node in nodes {
         add_pair(&mut files, &format!("node-{}", node.name), issue_node(&ca, node, &args.place, validity)?);
@@ -191,7 +193,7 @@ fn revoke(certs: &[PathBuf], dir: &Path) -> anyhow::Result<Made> {
     let mut files = Files::new(dir)?;
     let ca = read_ca(dir)?;
     // Servers would refuse a list that has run out, so it lasts as long as the CA.
-    let validity = Validity { until: ca.expires_at()?, ..Validity::days(0) };
+    let validity = within(&ca, None)?;
     let path = dir.join(CA_CRL);
     let earlier = path.exists().then(|| read_text(&path)).transpose()?;
     let mut list =
@@ -256,6 +258,22 @@ mod tests {
         cert(&dir, "node a --force").unwrap();
         assert!(read("ca.key") == ca && read("node-a.crt") != a && read("node-a.crt.old-1") == a);
         cert(&dir, &format!("revoke {}", dir.join("node-a.crt.old-1").display())).unwrap();
+    }
+
+    #[test]
+    fn certificates_last_as_long_as_their_ca_unless_days_shortens_that() {
+        let dir = tempfile::tempdir().unwrap();
+        cert(dir.path(), "ca --days 5000").unwrap();
+        let end = read_ca(dir.path()).unwrap().expires_at().unwrap();
+        let issue =
+            |days| IssueArgs { days, place: DirArgs { dir: dir.path().to_owned(), force: true, if_not_exists: false } };
+        let node = [NodeHosts { name: "a".parse().unwrap(), hosts: Vec::new() }];
+
+        assert_eq!(for_nodes(&node, &issue(None)).unwrap().valid_until, end);
+        assert_eq!(for_users(&["ann".parse().unwrap()], &issue(None)).unwrap().valid_until, end);
+        assert_eq!(for_nodes(&node, &issue(Some(9_000))).unwrap().valid_until, end);
+        let short = for_nodes(&node, &issue(Some(30))).unwrap().valid_until;
+        assert!((Validity::days(29).until..=Validity::days(30).until).contains(&short));
     }
 
     #[test]

@@ -59,9 +59,9 @@ pub struct DirArgs {
 
 #[derive(Debug, Args)]
 pub struct IssueArgs {
-    /// How long the certificates are valid, at most as long as the CA
-    #[arg(long, default_value_t = 730, value_parser = clap::value_parser!(u32).range(1..=36_500))]
-    pub days: u32,
+    /// How long the certificates are valid, at most as long as the CA [default: as long as the CA]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    pub days: Option<u32>,
     #[command(flatten)]
     pub place: DirArgs,
 }
