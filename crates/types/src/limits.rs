@@ -389,7 +389,7 @@ pub const LIMITS: &[Limit] = &[
     },
     Limit { what: "a password", most: Bound::Bytes(PASSWORD_BYTES_MAX as u64), doc: "At least one byte" },
     Limit {
-        what: "failed logins in a row of a user from one address",
+        what: "different wrong passwords in a row for a user from one address",
         most: Bound::Count(LOGIN_FAILURES_MAX as u64),
         doc: "Then `RATE_LIMITED` for a second, doubling with each failure up to 30 seconds",
     },

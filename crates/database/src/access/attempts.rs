@@ -1,9 +1,11 @@
 //! Remembers wrong passwords, in a table of bounded size.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use aws_lc_rs::hmac;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use understudy_types::limits::LOGIN_FAILURES_MAX;
@@ -12,12 +14,16 @@ const DELAY_FIRST: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(30);
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(15 * 60);
 const ENTRIES_MAX: usize = 10_000;
+/// How many different wrong passwords an entry recognizes.
+const WRONG_PASSWORDS_MAX: usize = 8;
 
 /// Attempts since the last success. An attempt counts from its beginning, so that giving it up gains nothing.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Default)]
 pub struct Failures {
     count: u32,
     pub last: Option<Instant>,
+    /// Keyed hashes of the latest passwords that were compared and found wrong. A success keeps them.
+    wrong: VecDeque<hmac::Tag>,
 }
 
 impl Failures {
@@ -33,7 +39,24 @@ impl Failures {
     }
 
     pub fn add(&mut self, now: Instant) {
-        *self = Self { count: self.count_at(now).saturating_add(1), last: Some(now) };
+        self.count = self.count_at(now).saturating_add(1);
+        self.last = Some(now);
+    }
+
+    pub fn reset(&mut self) {
+        self.count = 0;
+        self.last = None;
+    }
+
+    pub(super) fn is_known_wrong(&self, password: &hmac::Tag) -> bool {
+        self.wrong.iter().any(|wrong| verify_slices_are_equal(wrong.as_ref(), password.as_ref()).is_ok())
+    }
+
+    pub(super) fn note_wrong(&mut self, password: hmac::Tag) {
+        if self.wrong.len() == WRONG_PASSWORDS_MAX {
+            self.wrong.pop_front();
+        }
+        self.wrong.push_back(password);
     }
 }
 

@@ -4,6 +4,7 @@
 //!
 //! 1. Attempts for one user from one address take turns. After several failures they are refused for a growing time.
 //! 2. A password that was right before is recognized by a fast keyed hash, so that all instances of an application cost one slow hash.
+//!    So is one that was wrong before. It is no new guess and counts once, so instances with an old password lock out no others.
 //! 3. Attempts from one address take turns, with a pause after each failure.
 //! 4. The node computes one slow hash at a time, so an address has at most one place in its queue.
 
@@ -94,6 +95,12 @@ impl Known {
         Zeroizing::new([hash.expose().as_bytes(), b"\0", password.as_bytes()].concat())
     }
 
+    /// Identifies an attempt. A missing hash gets a tag too, so that the speed of a refusal does not tell whether the user exists.
+    fn tag(&self, hash: Option<&Secret>, password: &str) -> Option<hmac::Tag> {
+        let missing = Secret::new(String::new());
+        Some(hmac::sign(self.key.as_ref()?, &Self::message(hash.unwrap_or(&missing), password)))
+    }
+
     fn contains(&self, user: &Name, hash: Option<&Secret>, password: &str) -> bool {
         let (Some(key), Some(hash), Some(tag)) = (&self.key, hash, self.tags.lock().get(user).copied()) else {
             return false;
@@ -149,12 +156,21 @@ impl Passwords {
         if let Some(wait) = failures.wait(Instant::now()) {
             return Err(RpcError::rate_limited(&format!("too many logins of {user} from {address} have failed"), wait));
         }
+
+        // After the delay: otherwise the wrong passwords of others, which resemble the right one, could be guessed without limit.
+        let tag = self.known.tag(hash, &password);
+        if tag.is_some_and(|tag| failures.is_known_wrong(&tag)) {
+            return Ok(false);
+        }
+
         // Before the fast comparison: otherwise a full queue would allow unlimited guesses.
         failures.add(Instant::now());
         let is_right =
             self.known.contains(user, hash, &password) || self.verify_slowly(address, user, hash, password).await?;
         if is_right {
-            *failures = Failures::default();
+            failures.reset();
+        } else if let Some(tag) = tag {
+            failures.note_wrong(tag);
         }
         Ok(is_right)
     }
@@ -198,7 +214,7 @@ impl Passwords {
             run(turn, compare).await?
         };
         if is_right {
-            *failures = Failures::default();
+            failures.reset();
         }
         Ok(is_right)
     }
@@ -253,12 +269,36 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn failures_delay_only_their_address() {
         let (passwords, hash) = (Passwords::new(), cheap_hash("right"));
-        let guesses = join_all((0..100).map(|_| attempt(&passwords, 1, &hash, "wrong"))).await;
+        let wrong: Vec<String> = (0..100).map(|number| format!("wrong {number}")).collect();
+        let guesses = join_all(wrong.iter().map(|wrong| attempt(&passwords, 1, &hash, wrong))).await;
         assert_eq!(guesses.iter().filter(|guess| **guess == Ok(false)).count(), LOGIN_FAILURES_MAX as usize);
         assert_eq!(attempt(&passwords, 2, &hash, "right").await, Ok(true));
         assert_eq!(attempt(&passwords, 1, &hash, "right").await, Err(Reason::RateLimited));
+        assert_eq!(attempt(&passwords, 1, &hash, &wrong[0]).await, Err(Reason::RateLimited));
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(attempt(&passwords, 1, &hash, "right").await, Ok(true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_repeated_wrong_password_counts_once_and_forgives_no_guess() {
+        let (passwords, hash) = (Passwords::new(), cheap_hash("new"));
+        let stale = ["old", "older"].into_iter().cycle().take(100);
+        let logins = join_all(stale.map(|stale| attempt(&passwords, 1, &hash, stale))).await;
+        assert!(logins.iter().all(|login| *login == Ok(false)));
+        assert_eq!(attempt(&passwords, 1, &hash, "new").await, Ok(true));
+
+        for number in 0..LOGIN_FAILURES_MAX {
+            assert_eq!(attempt(&passwords, 1, &hash, "old").await, Ok(false));
+            assert_eq!(attempt(&passwords, 1, &hash, &format!("guess {number}")).await, Ok(false));
+        }
+        assert_eq!(attempt(&passwords, 1, &hash, "another guess").await, Err(Reason::RateLimited));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_password_that_was_tried_too_early_is_right_once_it_is_set() {
+        let passwords = Passwords::new();
+        assert_eq!(attempt(&passwords, 1, &cheap_hash("old"), "new").await, Ok(false));
+        assert_eq!(attempt(&passwords, 1, &cheap_hash("new"), "new").await, Ok(true));
     }
 
     #[tokio::test]
