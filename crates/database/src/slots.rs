@@ -146,14 +146,18 @@ impl Database {
             return Err(RpcError::invalid_argument("a cluster cannot subscribe to itself; check the addresses"));
         }
 
-        let slot = Slot { keys, is_temporary, subscriber, owner: rights.owner().cloned(), ..Slot::default() };
-        if slot.owner.is_some() {
-            rights.check_keys(&self.guard, caller, OPERATION, &slot)?;
-        }
+        let mut slot = Slot { keys, is_temporary, subscriber, ..Slot::default() };
+        slot.owner = rights.owner().cloned().or_else(|| rights::owner_for(&self.view(), caller, &slot));
+        rights.check_keys(&self.guard, caller, OPERATION, &slot)?;
         let creating = async {
             let Some(consumer) = &replace_for else {
                 let slots_max = usize::try_from(cluster.settings.max_replication_slots).unwrap_or(usize::MAX);
-                let action = SlotAction::Create { slot, slots_max };
+                let action = match rights {
+                    Rights::Replication => SlotAction::Create { slot, slots_max },
+                    Rights::Own(_) => {
+                        SlotAction::CreateOwn { slot, slots_max, users: rights::possible_owners(&cluster.access) }
+                    }
+                };
                 return self.change_slot(OPERATION, name, action, request_id, deadline).await;
             };
             let primary = self.confirmed_primary(OPERATION, None, None, deadline).await?;

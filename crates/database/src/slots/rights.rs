@@ -1,11 +1,14 @@
 //! Who may use which slot. The role `replication` may use all. Any other user has the logical slots that it has created, and reads
 //! them with its own grants, as it would a watch (INV-RIGHTS).
+//!
+//! While access control is off, everybody may use all slots. Their owners are recorded all the same, so that applications which have
+//! their credentials keep their slots when it is turned on.
 
 use understudy_api::error::{Reason, RpcError};
 use understudy_engine::{Engine, Slot, SlotOwner};
 use understudy_member::audit;
 use understudy_member::view::NodeView;
-use understudy_rules::access::{BuiltIn, Caller, KeyUse, Need, check};
+use understudy_rules::access::{Access, BuiltIn, Caller, KeyUse, Name, Need, User, check};
 use understudy_store::KeySet;
 use understudy_types::{ReplicationName, WatchExt};
 
@@ -20,9 +23,7 @@ pub(super) enum Rights {
 impl Rights {
     pub fn of(view: &NodeView, caller: &Caller) -> Self {
         match check(view.access(), caller, Need::Discovery) {
-            Ok(Some((name, user))) if !user.has(BuiltIn::Replication) && !user.has(BuiltIn::Admin) => {
-                Self::Own(SlotOwner { user: name.to_string(), user_id: user.id })
-            }
+            Ok(Some((name, user))) if is_ordinary(user) => Self::Own(as_owner(name, user)),
             Ok(_) | Err(_) => Self::Replication,
         }
     }
@@ -61,6 +62,28 @@ impl Rights {
         }
         Ok(())
     }
+}
+
+fn is_ordinary(user: &User) -> bool {
+    !user.has(BuiltIn::Replication) && !user.has(BuiltIn::Admin)
+}
+
+fn as_owner(name: &Name, user: &User) -> SlotOwner {
+    SlotOwner { user: name.to_string(), user_id: user.id }
+}
+
+pub(super) fn possible_owners(access: &Access) -> Vec<SlotOwner> {
+    access.users.iter().map(|(name, user)| as_owner(name, user)).collect()
+}
+
+/// The owner that `slot` needs, so that `caller` may use it with access control, whether that is on or not. `None` if no owner helps.
+pub(super) fn owner_for(view: &NodeView, caller: &Caller, slot: &Slot) -> Option<SlotOwner> {
+    let Caller::Client(credentials) = caller else { return None };
+    if slot.keys.is_none() || slot.subscriber.is_some() {
+        return None;
+    }
+    let (name, user, _) = credentials.authenticate(view.access(), false).ok()?;
+    is_ordinary(user).then(|| as_owner(name, user))
 }
 
 pub(super) fn refusal(caller: &Caller, operation: &str, why: &str) -> RpcError {

@@ -20,7 +20,7 @@ use understudy_store::KeySet;
 use understudy_types::{Lsn, Position, ReplicationName, SystemId, TimelineId, WatchExt};
 
 use super::consumers::Hold;
-use super::rights::{Rights, key_uses};
+use super::rights::{Rights, key_uses, owner_for};
 use super::{ConsumerId, Primary, SlotAddress, bytes_of, never_written, usable_slot};
 use crate::Database;
 use crate::access::{Reader, RequestTarget};
@@ -100,6 +100,15 @@ impl Database {
         if position.lsn < slot.confirmed.lsn {
             return Err(too_old(name, position, slot.confirmed.lsn));
         }
+
+        // Only while access control is off does an ordinary user get here with a slot that is not its own.
+        let owner = owner_for(&self.view(), caller, &slot).filter(|it| slot.owner.as_ref().is_none_or(|own| own == it));
+        if let (Some(owner), None) = (&owner, &slot.owner) {
+            self.change_slot(OPERATION, name, SlotAction::Adopt(owner.clone()), None, deadline).await?;
+        }
+        // The stream of the owner goes on when access control is turned on.
+        let rights = owner.map_or(rights, Rights::Own);
+
         let source = Source {
             engine,
             timeline,

@@ -57,6 +57,14 @@ pub enum SlotAction {
         slot: Slot,
         slots_max: usize,
     },
+    /// Like `Create`, but the slots of `users` together get only half of `slots_max`. The slots of removed users are the operators'.
+    CreateOwn {
+        slot: Slot,
+        slots_max: usize,
+        users: Vec<SlotOwner>,
+    },
+    /// Writes nothing if the slot is gone, lost, or has an owner.
+    Adopt(SlotOwner),
     /// Like `Drop` and `Create`, but without a moment between them in which deletions are not remembered.
     Replace(Slot),
     /// `position` must be visible. May write nothing: a slot never moves back, and a lazy confirmation is stored only if
@@ -132,19 +140,24 @@ pub(crate) fn run(
     let key = tables::named_key(SLOTS, name);
     // The read makes the answer wait for a pending change of the slot.
     let found = overlay.get(Space::System, &key, Values::Omit)?.and(catalog.slots.get(name));
-    let owned = || catalog.slots.values().filter(|slot| slot.owner.is_some()).count();
+    let owned_by = |users: &[SlotOwner]| {
+        catalog.slots.values().filter_map(|slot| slot.owner.as_ref()).filter(|owner| users.contains(owner)).count()
+    };
     let changed = match (action, found) {
-        (SlotAction::Create { .. }, Some(_)) => {
+        (SlotAction::Create { .. } | SlotAction::CreateOwn { .. }, Some(_)) => {
             return Err(Refusal::NameInUse { kind: "slot", name: name.clone() }.into());
         }
-        (SlotAction::Create { slots_max, .. }, None) if catalog.slots.len() >= *slots_max => {
+        (SlotAction::Create { slots_max, .. } | SlotAction::CreateOwn { slots_max, .. }, None)
+            if catalog.slots.len() >= *slots_max =>
+        {
             return Err(Refusal::TooManySlots(*slots_max).into());
         }
         // The other half is for subscriptions and operators.
-        (SlotAction::Create { slot, slots_max }, None) if slot.owner.is_some() && owned() >= slots_max / 2 => {
+        (SlotAction::CreateOwn { slots_max, users, .. }, None) if owned_by(users) >= slots_max / 2 => {
             return Err(Refusal::TooManyOwnedSlots(slots_max / 2).into());
         }
-        (SlotAction::Create { slot, .. }, None) | (SlotAction::Replace(slot), Some(_)) => {
+        (SlotAction::Create { slot, .. } | SlotAction::CreateOwn { slot, .. }, None)
+        | (SlotAction::Replace(slot), Some(_)) => {
             Some(Slot { confirmed: Position::default(), lost: None, ..slot.clone() })
         }
         (SlotAction::Advance { .. } | SlotAction::Drop | SlotAction::DropOwn(_) | SlotAction::Replace(_), None) => {
@@ -163,7 +176,10 @@ pub(crate) fn run(
         (&SlotAction::Lose { confirmed, why }, Some(slot)) if slot.lost.is_none() && slot.confirmed == confirmed => {
             Some(Slot { lost: Some(why), ..slot.clone() })
         }
-        (SlotAction::Lose { .. }, _) => return Ok(()),
+        (SlotAction::Adopt(owner), Some(slot)) if slot.lost.is_none() && slot.owner.is_none() => {
+            Some(Slot { owner: Some(owner.clone()), ..slot.clone() })
+        }
+        (SlotAction::Lose { .. } | SlotAction::Adopt(_), _) => return Ok(()),
         (SlotAction::DropOwn(owner), Some(slot)) if slot.owner.as_ref() != Some(owner) => {
             return Err(Refusal::NotOwner { what: format!("slot {name}") }.into());
         }

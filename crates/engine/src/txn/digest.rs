@@ -75,7 +75,7 @@ impl Digest {
 
     fn slot(&mut self, action: &SlotAction) -> &mut Self {
         match action {
-            SlotAction::Create { slot, .. } => {
+            SlotAction::Create { slot, .. } | SlotAction::CreateOwn { slot, .. } => {
                 let subscriber = slot.subscriber.unwrap_or_default().get();
                 let head = self.add(50, &[], &[slot.is_temporary.into(), subscriber]);
                 let head = slot.owner.iter().fold(head, |head, it| head.add(55, &[it.user.as_bytes()], &[it.user_id]));
@@ -83,6 +83,7 @@ impl Digest {
             }
             SlotAction::Advance { position, .. } => self.add(51, &[], &[position.lsn.get()]),
             SlotAction::Lose { .. } => self.add(52, &[], &[]),
+            SlotAction::Adopt(_) => self.add(56, &[], &[]),
             SlotAction::Replace(_) => self.add(54, &[], &[]),
             SlotAction::Drop | SlotAction::DropOwn(_) => self.add(53, &[], &[]),
         }

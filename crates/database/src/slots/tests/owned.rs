@@ -77,3 +77,43 @@ async fn owned_slots_leave_half_of_the_places() {
     assert_eq!(reason(create(&rig, &bob, "second", logical("a")).await), Reason::LimitExceeded);
     rig.create("subscription", logical("")).await;
 }
+
+#[tokio::test]
+async fn the_slot_of_a_removed_user_stays_but_frees_its_place_among_the_owned_ones() {
+    let rig = Rig::new().await;
+    let (access, [ann, bob]) = with_users(&rig);
+    rig.node.change_cluster(|cluster| cluster.settings.max_replication_slots = 3);
+    create(&rig, &ann, "first", logical("a")).await.unwrap();
+
+    let mut without = Access { revision: access.revision + 1, ..access };
+    without.users.remove("ann");
+    rig.node.set_access(without);
+    create(&rig, &bob, "second", logical("a")).await.unwrap();
+    assert_eq!(reason(create(&rig, &bob, "third", logical("a")).await), Reason::LimitExceeded);
+    assert_eq!(rig.list().await.len(), 2);
+}
+
+#[tokio::test]
+async fn a_user_keeps_the_slots_that_it_has_created_or_first_consumed_in_an_open_cluster() {
+    let rig = Rig::new().await;
+    let (access, [ann, bob]) = with_users(&rig);
+    let database = &rig.database;
+    rig.node.set_access(Access { enabled: false, ..access.clone() });
+    // An open cluster has no quota for owned slots.
+    rig.node.change_cluster(|cluster| cluster.settings.max_replication_slots = 3);
+    create(&rig, &ann, "created", logical("a")).await.unwrap();
+    create(&rig, &ann, "visited", logical("a")).await.unwrap();
+    let start = rig.create("older", logical("a")).await;
+    let mut running = database.consume_slot(&ann, &slot("older"), id("c"), None, later()).await.unwrap();
+    let mut of_bob = database.consume_slot(&bob, &slot("visited"), id("c"), None, later()).await.unwrap();
+
+    rig.node.set_access(Access { revision: access.revision + 1, ..access });
+    assert_eq!(end_of(&mut of_bob).await.reason, Reason::PermissionDenied);
+    rig.put("a", "paid").await;
+    while running.next().await.unwrap().unwrap().commits.is_empty() {}
+    database.consume_slot(&ann, &slot("created"), id("c"), None, later()).await.unwrap();
+
+    let own = database.list_slots(&ann, later()).await.unwrap().0;
+    assert_eq!(own.len(), 3);
+    assert_eq!(own[1].slot.confirmed, start, "the adoption skips no commit");
+}
