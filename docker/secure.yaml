@@ -104,13 +104,13 @@ services:
               'compose run --rm admin user remove NAME, for each user that you do not know' \
               'compose run --rm admin user passwd NAME, for each other user with a password' \
               'compose run --rm -T admin access set-hosts - < FILE, if you do not know the host rules' \
-              'compose run --rm admin user add admin --no-password --if-not-exists' \
+              'compose run --rm admin user add admin --no-password --if-not-exists --reuse-name' \
               'compose run --rm admin user grant admin admin' \
               'compose run --rm admin access enable'
 
           understudy user add admin --role admin --no-password && understudy access enable ||
             refuse 'access control could not be turned on' 'correct what the error above names' \
-              'compose run --rm admin user remove admin, if it was added' "$$again"
+              'compose run --rm admin access enable, if admin was added' "$$again"
           if understudy user list | sed 1d | grep -v '^admin '; then
             echo 'somebody has added these users meanwhile; remove them with: compose run --rm admin user remove NAME' >&2
             exit 1

@@ -74,6 +74,7 @@ fn counterpart(error: &ChangeError) -> Option<EtcdError> {
         | ChangeError::BuiltIn(_)
         | ChangeError::TooMany { .. }
         | ChangeError::BatchTooLarge
+        | ChangeError::ReservedName(_)
         | ChangeError::LockedOut(_) => None,
     }
 }
@@ -165,7 +166,7 @@ impl Auth for AuthService {
         if find_user(&access, &name).is_ok() {
             return Err(EtcdError::UserExists.into());
         }
-        self.users.add_user(&caller, &name, password, &[], RateLimits::default()).await.map_err(translate)?;
+        self.users.add_user(&caller, &name, password, &[], RateLimits::default(), false).await.map_err(translate)?;
         Ok(Response::new(pb::AuthUserAddResponse { header: self.header() }))
     }
 

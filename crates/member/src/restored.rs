@@ -250,7 +250,9 @@ impl RestoredNode {
         let mut has_failed = false;
         loop {
             if let Some((request, _)) = inbox.take().await {
-                let outcome = recovery.regain(request.change()).map_err(|error| with_causes(&error));
+                let checked = request.check_name(node, &recovery.access());
+                let outcome =
+                    checked.and_then(|()| recovery.regain(request.change()).map_err(|error| with_causes(&error)));
                 node.publish_users(recovery, true);
                 inbox.end(&request, outcome).await;
             }

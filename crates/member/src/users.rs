@@ -16,6 +16,7 @@ use understudy_types::{Backoff, WatchExt, WatchReceiverExt};
 
 use crate::directory::identity::{DataDirError, random_u64};
 use crate::directory::start::DataDir;
+use crate::facts::security_of;
 use crate::node::{NodeConfig, NodeHandles};
 use crate::restored::StandbyOf;
 use crate::tasks::Task;
@@ -64,6 +65,9 @@ pub(crate) async fn at_start(
         // There is no key, because the cluster would refuse the tokens. A login waits for the cluster.
         (None, None, None) => return Ok(Arc::new(Access::default().with_admin(admin))),
     };
+    if let Some(admin) = admin.filter(|admin| restored.keeps_removed(admin)) {
+        tracing::warn!(user = %admin.name, "initial_admin names a removed user, who stays removed; log in as another admin");
+    }
     with_new_key(restored.with_admin(admin)).map(Arc::new)
 }
 
@@ -75,6 +79,13 @@ pub(crate) fn initial(config: &NodeConfig, dir: &DataDir) -> Result<Option<Box<A
 }
 
 impl NodeHandles {
+    /// Whether this node or another member is known to have TLS, so that a certificate can prove a user.
+    pub fn accepts_certificates(&self) -> bool {
+        let view = self.view.get();
+        let mut members = view.cluster.members.keys().filter_map(|id| security_of(&view, *id));
+        self.machine.dialer.tls().is_some() || members.any(|security| !security.certificates.is_empty())
+    }
+
     pub(crate) fn change_view(&self, change: impl FnOnce(&mut NodeView)) {
         self.view.send_modify(|view| {
             let view = Arc::make_mut(view);

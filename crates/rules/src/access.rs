@@ -45,6 +45,9 @@ pub struct Access {
     #[serde(default, skip_serializing_if = "is_default")]
     pub strict: bool,
     pub users: BTreeMap<Name, User>,
+    /// The names that had a user and have none now, the oldest first; see [`Self::reserved_names`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed_users: Vec<Name>,
     /// Without the built-in roles.
     pub roles: BTreeMap<Name, Role>,
     /// If it is empty, [`default_host_rules`] apply.
@@ -174,6 +177,13 @@ impl Access {
             return Vec::new();
         }
         ranges::gaps(user.roles.iter().filter_map(|role| self.roles.get(role)).map(granted))
+    }
+
+    /// The names under which a removed user could get in as a new one, because a certificate or a `trust` rule knows only the name.
+    pub fn reserved_names(&self, accepts_certificates: bool) -> impl Iterator<Item = &Name> {
+        let trusting = self.host_rules.iter().filter(|rule| rule.method == Method::Trust);
+        let trusted: BTreeSet<&Name> = trusting.flat_map(HostRule::names).collect();
+        self.removed_users.iter().filter(move |name| accepts_certificates || trusted.contains(name))
     }
 
     /// Whether nothing was ever changed.

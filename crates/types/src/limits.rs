@@ -49,6 +49,7 @@ pub const CONFLICTS_MAX: u64 = 1_000;
 pub const CONFLICT_VALUE_BYTES_MAX: usize = 16 << 10;
 pub const MEMBERS_MAX: usize = 64;
 pub const USERS_MAX: usize = 2_000;
+pub const REMOVED_USERS_MAX: usize = 10_000;
 pub const ROLES_MAX: usize = 2_000;
 pub const HOST_RULES_MAX: usize = 1_000;
 /// Users, roles, grants and host rules together, as Raft stores them.
@@ -380,6 +381,11 @@ pub const LIMITS: &[Limit] = &[
         doc: "Beyond it `RESOURCE_EXHAUSTED`, retry later",
     },
     Limit { what: "users", most: Bound::Count(USERS_MAX as u64), doc: "A name has at most 64 characters" },
+    Limit {
+        what: "remembered names of removed users",
+        most: Bound::Count(REMOVED_USERS_MAX as u64),
+        doc: "The oldest is forgotten",
+    },
     Limit { what: "roles", most: Bound::Count(ROLES_MAX as u64), doc: "Besides the built-in ones" },
     Limit { what: "host rules", most: Bound::Count(HOST_RULES_MAX as u64), doc: "Use roles and address ranges" },
     Limit {

@@ -196,7 +196,7 @@ async fn a_stream_ends_with_its_token_and_the_client_opens_another() -> Result<(
     let admin = connect(Security::new().certificate(cert, key)).await?;
     for (name, role) in [("admin", "admin"), ("app", "readwrite"), ("gone", "readwrite")] {
         let (name, password, roles) = (name.to_owned(), "the password".to_owned(), vec![role.to_owned()]);
-        admin.add_user(v1::AddUserRequest { name, password, roles, limits: None }).await?;
+        admin.add_user(v1::AddUserRequest { name, password, roles, ..Default::default() }).await?;
     }
     admin.enable_access(true).await?;
     let channel = steps::channel(&certificates.dialer(None)?, cluster.address("n1"))?;

@@ -209,7 +209,9 @@ async fn the_port_has_the_tls_and_the_users_of_the_client_port() -> Result<()> {
     let admin = Client::connect_with(cluster.endpoints(), Default::default(), security).await?;
     for name in ["admin", "readonly"] {
         let (name, roles) = (name.to_owned(), vec![name.to_owned()]);
-        admin.add_user(v1::AddUserRequest { name, password: "a secret".to_owned(), roles, limits: None }).await?;
+        admin
+            .add_user(v1::AddUserRequest { name, password: "a secret".to_owned(), roles, ..Default::default() })
+            .await?;
     }
     let roles = vec!["readwrite".to_owned()];
     admin.add_user(v1::AddUserRequest { name: "system:apiserver".to_owned(), roles, ..Default::default() }).await?;

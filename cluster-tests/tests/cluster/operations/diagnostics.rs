@@ -69,7 +69,7 @@ async fn add_users(admin: &Client) -> Result<()> {
     for name in ["admin", "app"] {
         let roles = vec![name.into(), "monitor".into()];
         let password = "a planted password".into();
-        admin.add_user(v1::AddUserRequest { name: name.into(), password, roles, limits: None }).await?;
+        admin.add_user(v1::AddUserRequest { name: name.into(), password, roles, ..Default::default() }).await?;
     }
     Ok(admin.enable_access(true).await.map(drop)?)
 }

@@ -254,7 +254,7 @@ async fn a_subscription_logs_in_over_tls_and_waits_while_its_password_is_revoked
         [("admin", "admin", ""), ("copier", "replication", "first secret"), ("app", "readonly", "")]
     {
         let (name, password, roles) = (name.to_owned(), password.to_owned(), vec![role.to_owned()]);
-        a.client.add_user(v1::AddUserRequest { name, password, roles, limits: None }).await?;
+        a.client.add_user(v1::AddUserRequest { name, password, roles, ..Default::default() }).await?;
     }
     a.client.enable_access(true).await?;
 

@@ -391,7 +391,12 @@ async fn add_users(cluster: &Cluster, certificates: &Certificates) -> Result<()>
     for name in USERS.into_iter().flatten() {
         let password = if name == "app" { named("password of app") } else { String::new() };
         admin
-            .add_user(v1::AddUserRequest { name: named(name), password, roles: vec![named(name)], limits: None })
+            .add_user(v1::AddUserRequest {
+                name: named(name),
+                password,
+                roles: vec![named(name)],
+                ..Default::default()
+            })
             .await?;
     }
     Ok(admin.enable_access(true).await.map(drop)?)

@@ -38,7 +38,7 @@ async fn an_application_loses_no_write_while_the_cluster_gets_users() -> Result<
     let changing = async {
         for (name, role) in [("admin", "admin"), ("app", "readwrite")] {
             let (name, password, roles) = (name.to_owned(), PASSWORD.to_owned(), vec![role.to_owned()]);
-            admin.add_user(v1::AddUserRequest { name, password, roles, limits: None }).await?;
+            admin.add_user(v1::AddUserRequest { name, password, roles, ..Default::default() }).await?;
         }
         cluster.stop_node("n3").await?;
         let is_down =

@@ -107,14 +107,18 @@ async fn check_prepared(owner: &mut User, other: &mut User, admin: &mut User, mo
     Ok(())
 }
 
-/// INV-RIGHTS: a user that is added under an earlier name owns nothing of its predecessor.
+/// INV-RIGHTS: a user gets an earlier name only with a confirmation, and owns nothing of its predecessor.
 async fn check_namesake(client: &Client, owner: &mut User, admin: &mut User) -> Result<()> {
     let lease = owner.leases.grant(grant(TTL_MAX)).await?.into_inner().lease;
     owner.two_phase.prepare(prepare("left", then([put("left", "prepared")]))).await?;
 
     client.remove_user("owner").await?;
     let roles = vec!["readwrite".to_owned()];
-    client.add_user(v1::AddUserRequest { name: "owner".to_owned(), roles, ..Default::default() }).await?;
+    let namesake = v1::AddUserRequest { name: "owner".to_owned(), roles, ..Default::default() };
+    let refusal = client.add_user(namesake.clone()).await.err().map(|error| error.to_string());
+    ensure!(refusal.as_ref().is_some_and(|text| text.contains("--reuse-name")), "{refusal:?}");
+    ensure!(client.show_access().await?.reserved_names == ["owner"]);
+    client.add_user(v1::AddUserRequest { reuse_name: true, ..namesake }).await?;
 
     expect_refusal("commit", owner.two_phase.commit_prepared(finish("left")).await, PermissionDenied)?;
     expect_refusal("rollback", owner.two_phase.rollback_prepared(finish("left")).await, PermissionDenied)?;

@@ -45,11 +45,13 @@ struct Author<'a> {
     caller: &'a Caller,
     /// The change is refused if it would lock this caller out. It grants no right.
     returning: &'a Caller,
+    /// The caller has confirmed that a new user may have the name of a removed one.
+    reuses_name: bool,
 }
 
 impl<'a> Author<'a> {
     fn of(caller: &'a Caller) -> Self {
-        Self { caller, returning: caller }
+        Self { caller, returning: caller, reuses_name: false }
     }
 }
 
@@ -62,6 +64,11 @@ impl Users {
     pub fn show(&self, caller: &Caller) -> Result<Arc<Access>, RpcError> {
         self.authorizer.authorize(caller, "listing the users", Need::Admin)?;
         Ok(self.node.view.with(|view| Arc::clone(&view.cluster.access)))
+    }
+
+    /// The names in `access` that a new user gets only with a confirmation.
+    pub fn reserved_names(&self, access: &Access) -> Vec<String> {
+        access.reserved_names(self.node.accepts_certificates()).map(Name::to_string).collect()
     }
 
     /// Like [`Self::show`], also for a user who asks about itself, which `is_own` tells. A front must pass on only that part.
@@ -113,7 +120,7 @@ impl Users {
                 ..Credentials::anonymous(from.address, from.is_tls)
             }),
         };
-        self.carry_out(Author { caller, returning: &returning }, &permit, Change::Enable(true)).await
+        self.carry_out(Author { returning: &returning, ..Author::of(caller) }, &permit, Change::Enable(true)).await
     }
 
     /// For changes without a password. `parse` runs after the check of the caller.
@@ -123,7 +130,8 @@ impl Users {
         parse: impl FnOnce() -> Result<Change, RpcError>,
     ) -> Result<Vec<String>, RpcError> {
         let permit = self.authorizer.admit_change(caller, CHANGE).await?;
-        self.carry_out(Author { caller, returning: &self.as_stored_user(caller) }, &permit, parse()?).await
+        self.carry_out(Author { returning: &self.as_stored_user(caller), ..Author::of(caller) }, &permit, parse()?)
+            .await
     }
 
     /// The initial admin, who alone gets in while the cluster is open, comes back with the password of the stored user.
@@ -142,11 +150,13 @@ impl Users {
         password: Option<Zeroizing<String>>,
         roles: &[String],
         limits: RateLimits,
+        reuses_name: bool,
     ) -> Result<Vec<String>, RpcError> {
         let permit = self.authorizer.admit_change(caller, CHANGE).await?;
         let (name, roles) = (parse_name(name)?, parse_names(roles)?);
         let password = self.hash(password).await?;
-        self.carry_out(Author::of(caller), &permit, Change::AddUser { name, password, roles, limits }).await
+        let author = Author { reuses_name, ..Author::of(caller) };
+        self.carry_out(author, &permit, Change::AddUser { name, password, roles, limits }).await
     }
 
     /// Users who have logged in may set their own password. Others may not: it would outlive the revocation of their certificate.
@@ -225,6 +235,9 @@ impl Users {
             permit.check(&applied.state)?;
             let next = present.changed_in(applied.state.version, change).map_err(change_error)?;
             present.check_author_remains(&next, author.returning).map_err(change_error)?;
+            if !author.reuses_name {
+                present.check_new_names(change, self.node.accepts_certificates()).map_err(change_error)?;
+            }
             if next.enabled != present.enabled && unsure.is_none() {
                 let view = self.node.view.get();
                 if next.enabled { check_members_are_ready(&view) } else { check_members_may_be_open(&view) }?;
@@ -284,6 +297,7 @@ fn change_error(error: ChangeError) -> RpcError {
         | ChangeError::TooMany { .. }
         | ChangeError::NoAdmin
         | ChangeError::BatchTooLarge
+        | ChangeError::ReservedName(_)
         | ChangeError::LockedOut(_) => Reason::Refused,
     };
     RpcError::new(reason, error.to_string())

@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use understudy_backup::private;
 use understudy_raft::ProposeError;
-use understudy_rules::access::{Change, ChangeError, HostRule, Name, Secret};
+use understudy_rules::access::{Access, Change, ChangeError, HostRule, Name, Secret};
 use understudy_rules::state::command::{Command, Outcome, Rejection};
 use understudy_types::data_dir::{LOCK, REGAIN, REGAINED, State};
 use understudy_types::{WatchExt, run_blocking};
@@ -220,6 +220,11 @@ impl Request {
     pub fn change(&self) -> Change {
         Change::Regain { name: self.name.clone(), password: self.password.clone(), rule: self.rule.clone() }
     }
+
+    /// Refuses the name of a removed user. Any other name lets the operator in as well.
+    pub(crate) fn check_name(&self, node: &NodeHandles, access: &Access) -> Result<(), String> {
+        access.check_new_names(&self.change(), node.accepts_certificates()).map_err(|error| error.to_string())
+    }
 }
 
 /// Carries out the requests in the directory of a member, until the node stops.
@@ -248,6 +253,10 @@ async fn attempt(node: &NodeHandles, inbox: &mut Inbox, request: &Request, doubt
         let hash = access.users.get(&request.name).and_then(|user| Some(&user.password.as_ref()?.hash));
         let why = "the users were changed at the same time; run the command again";
         inbox.end(request, if hash == Some(&request.password) { Ok(()) } else { Err(why.to_owned()) }).await;
+        return None;
+    }
+    if let Err(why) = request.check_name(node, &access) {
+        inbox.end(request, Err(why)).await;
         return None;
     }
     let revision = doubtful.unwrap_or(access.revision);

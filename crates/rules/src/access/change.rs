@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use understudy_types::limits::{ACCESS_BATCH_BYTES_MAX, ACCESS_BYTES_MAX, ROLES_MAX, USERS_MAX};
+use understudy_types::limits::{ACCESS_BATCH_BYTES_MAX, ACCESS_BYTES_MAX, REMOVED_USERS_MAX, ROLES_MAX, USERS_MAX};
 use understudy_types::{ClusterVersion, DurabilityLevel};
 
 use super::{
     Access, BuiltIn, Caller, HostRule, Name, Need, Password, Range, Ranges, RateLimits, Role, Secret, User, check,
 };
+use crate::state::replay::Since;
 
 /// Passwords are hashes here.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,6 +150,11 @@ pub enum ChangeError {
     LockedOut(String),
     #[error("one step changes at most {ACCESS_BATCH_BYTES_MAX} bytes of users and grants; change fewer at once")]
     BatchTooLarge,
+    #[error(
+        "the certificates or trust rules of the removed user {0} would admit a new one; choose another name, or revoke them and \
+         use `user add {0} --reuse-name`"
+    )]
+    ReservedName(Name),
 }
 
 impl Access {
@@ -156,6 +162,7 @@ impl Access {
     pub fn changed(&self, change: &Change) -> Result<Self, ChangeError> {
         let mut next = Self { revision: self.revision + 1, ..self.clone() };
         next.apply(change)?;
+        next.removed_users.retain(|name| !next.users.contains_key(name));
         if next.enabled && !next.users.values().any(|user| user.has(BuiltIn::Admin)) {
             return Err(ChangeError::NoAdmin);
         }
@@ -166,15 +173,30 @@ impl Access {
         Ok(next)
     }
 
-    /// Like [`Self::changed`], and a new user gets an id if all members of a cluster of this version store it (INV-RIGHTS).
+    /// Like [`Self::changed`], with the ids of new users and the names of removed ones if all members of a cluster of this version
+    /// store them (INV-RIGHTS).
     pub fn changed_in(&self, version: ClusterVersion, change: &Change) -> Result<Self, ChangeError> {
         let mut next = self.changed(change)?;
-        if crate::state::replay::Since::StrictRights.holds_in(version) {
+        if Since::StrictRights.holds_in(version) {
             for (_, user) in next.users.iter_mut().filter(|(name, _)| !self.users.contains_key(*name)) {
                 user.id = next.revision;
             }
         }
+        if Since::RemovedUsers.holds_in(version) {
+            next.removed_users.extend(self.users.keys().filter(|name| !next.users.contains_key(*name)).cloned());
+            let excess = next.removed_users.len().saturating_sub(REMOVED_USERS_MAX);
+            next.removed_users.drain(..excess);
+        }
         Ok(next)
+    }
+
+    /// Refuses a change that adds a user under a [reserved name](Self::reserved_names). Whoever proposes a change checks this, unless
+    /// an admin has confirmed the name: it depends on the TLS of the servers, which Raft does not know.
+    pub fn check_new_names(&self, change: &Change, accepts_certificates: bool) -> Result<(), ChangeError> {
+        // A change that fails adds nobody.
+        let Ok(next) = self.changed(change) else { return Ok(()) };
+        let reused = self.reserved_names(accepts_certificates).find(|name| next.users.contains_key(*name));
+        reused.map_or(Ok(()), |name| Err(ChangeError::ReservedName(name.clone())))
     }
 
     /// Refuses a change from `self` to `next` after which its author could not come back in the same way. Only an admin changes
@@ -314,7 +336,8 @@ impl Access {
         let roles = self.roles.iter().map(|(key, role)| {
             name(key) + 24 + role.read.as_slice().iter().chain(role.write.as_slice()).map(range_bytes).sum::<usize>()
         });
-        256 + users.chain(roles).chain(self.host_rules.iter().map(|rule| rule.to_string().len() + 3)).sum::<usize>()
+        let rules = self.host_rules.iter().map(|rule| rule.to_string().len() + 3);
+        256 + users.chain(roles).chain(rules).chain(self.removed_users.iter().map(name)).sum::<usize>()
     }
 }
 

@@ -18,14 +18,24 @@ impl Access {
         Self { revision: u64::MAX, enabled: true, token_key, ..Self::default().with_admin(admin) }
     }
 
+    /// Whether `admin` stays out of these restored users. The setting may be older than the removal of its user, so it brings the
+    /// name back only if no other admin could.
+    pub fn keeps_removed(&self, admin: &InitialAdmin) -> bool {
+        self.removed_users.contains(&admin.name) && self.users.values().any(|user| user.has(BuiltIn::Admin))
+    }
+
     /// These users, which are restored or unused, with `admin` and with access control on. Without an admin, nothing changes.
     #[must_use]
     pub fn with_admin(mut self, admin: Option<&InitialAdmin>) -> Self {
-        let Some(InitialAdmin { name, password, .. }) = admin else { return self };
+        let Some(admin @ InitialAdmin { name, password, .. }) = admin else { return self };
         self.strict |= self.is_unused();
         self.enabled = true;
         self.revision += 1;
+        if self.keeps_removed(admin) {
+            return self;
+        }
 
+        self.removed_users.retain(|removed| removed != name);
         let user = self.users.entry(name.clone()).or_insert_with(|| User { id: self.revision, ..User::default() });
         user.roles.extend(BuiltIn::Admin.as_str().parse::<Name>());
         if let Some(hash) = password {

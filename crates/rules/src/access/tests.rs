@@ -1,5 +1,5 @@
 use understudy_types::ClusterVersion;
-use understudy_types::limits::{ACCESS_BYTES_MAX, USERS_MAX};
+use understudy_types::limits::{ACCESS_BYTES_MAX, REMOVED_USERS_MAX, USERS_MAX};
 
 use super::*;
 use crate::failover::election::fixture::new_cluster;
@@ -335,6 +335,48 @@ fn a_user_who_is_added_again_gets_another_id_once_all_members_know_ids() {
 
     let change = Change::SetPassword { name: name("app"), password: None };
     assert_eq!(access.changed_in(ClusterVersion::NEWEST, &change).unwrap().users["app"].id, access.revision);
+}
+
+fn without_app(access: &Access, version: ClusterVersion) -> Access {
+    access.changed_in(version, &Change::Batch(vec![Change::RemoveUser { name: name("app") }])).unwrap()
+}
+
+/// INV-RIGHTS
+#[test]
+fn the_name_of_a_removed_user_is_reserved_while_a_certificate_or_a_trust_rule_could_prove_it() {
+    let access = without_app(&cluster(), ClusterVersion::NEWEST);
+    let trusting = after(access.clone(), [set_rules("host app 10.0.0.1 trust")]);
+    let regain = Change::Regain { name: name("app"), password: hash(), rule: default_host_rules()[0].clone() };
+    let refused = Err(ChangeError::ReservedName(name("app")));
+    for change in [add_user("app", &[]), Change::Batch(vec![add_user("app", &[])]), regain] {
+        assert_eq!(access.check_new_names(&change, true), refused);
+        assert_eq!(trusting.check_new_names(&change, false), refused);
+        assert_eq!(access.check_new_names(&change, false), Ok(()));
+        assert_eq!(access.changed(&change).unwrap().removed_users, []);
+    }
+    assert_eq!(access.check_new_names(&add_user("ann", &[]), true), Ok(()));
+}
+
+#[test]
+fn removed_names_are_bounded_and_stored_only_once_all_members_know_them() {
+    assert!(!serde_json::to_string(&without_app(&cluster(), ClusterVersion::OLDEST)).unwrap().contains("removed"));
+
+    let removed_users = (0..REMOVED_USERS_MAX).map(|number| name(&format!("u{number}"))).collect();
+    let access = without_app(&Access { removed_users, ..cluster() }, ClusterVersion::NEWEST);
+    assert_eq!(access.removed_users.len(), REMOVED_USERS_MAX);
+    assert_eq!(access.removed_users.last(), Some(&name("app")));
+    assert!(serde_json::to_vec(&access).unwrap().len() <= access.stored_bytes());
+}
+
+#[test]
+fn a_removed_initial_admin_returns_with_a_restore_only_if_there_is_no_other_admin() {
+    let admin = InitialAdmin { name: name("app"), password: None, token_key: None };
+    let open = after(without_app(&cluster(), ClusterVersion::NEWEST), [Change::Enable(false)]);
+    let is_admitted =
+        |restored: Access| check(&restored.with_admin(Some(&admin)), &certified("app"), Need::User).is_ok();
+
+    assert!(!is_admitted(open.clone()));
+    assert!(is_admitted(after(open, [Change::RemoveUser { name: name("admin") }])));
 }
 
 #[test]

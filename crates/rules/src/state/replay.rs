@@ -28,6 +28,8 @@ pub(crate) enum Since {
     TimelineGap,
     /// The named spare of a sole voter is a sync standby; see [`crate::sync::spare`].
     SyncSpares,
+    /// The names of removed users are remembered.
+    RemovedUsers,
 }
 
 impl Since {
@@ -40,7 +42,7 @@ impl Since {
             Self::SkippedTimelines | Self::BackupChecks => 10,
             Self::Rewinds => 11,
             Self::Swaps | Self::TimelineGap => 13,
-            Self::SyncSpares => 14,
+            Self::SyncSpares | Self::RemovedUsers => 14,
         };
         version.get() >= first
     }

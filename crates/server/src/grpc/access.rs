@@ -55,7 +55,7 @@ fn default_durability(request: &v1::ChangeUserRequest) -> Result<Option<DefaultD
     }
 }
 
-fn access_to_wire(access: &Access) -> v1::ShowAccessResponse {
+fn access_to_wire(access: &Access, reserved_names: Vec<String>) -> v1::ShowAccessResponse {
     let users = access.users.iter().map(|(name, user)| {
         let RateLimits { requests_per_second, bytes_per_second } = user.limits;
         v1::User {
@@ -80,6 +80,7 @@ fn access_to_wire(access: &Access) -> v1::ShowAccessResponse {
         enabled: access.enabled,
         strict_rights: true,
         password_matches: None,
+        reserved_names,
         users: users.collect(),
         roles: built_in.into_iter().chain(own).collect(),
         host_rules: access.effective_host_rules().iter().map(ToString::to_string).collect(),
@@ -130,7 +131,7 @@ impl v1::access_server::Access for AccessService {
         }
 
         let access = self.users.show(&caller)?;
-        Ok(Response::new(access_to_wire(&access)))
+        Ok(Response::new(access_to_wire(&access, self.users.reserved_names(&access))))
     }
 
     async fn enable_access(&self, request: Request<v1::EnableAccessRequest>) -> Changed {
@@ -141,9 +142,8 @@ impl v1::access_server::Access for AccessService {
         let (caller, request) = (caller(&request)?, request.into_inner());
         let v1::RateLimits { requests_per_second, bytes_per_second } = request.limits.unwrap_or_default();
         let limits = RateLimits { requests_per_second, bytes_per_second };
-        Ok(changed(
-            self.users.add_user(&caller, &request.name, password(request.password), &request.roles, limits).await?,
-        ))
+        let v1::AddUserRequest { name, password: text, roles, reuse_name, .. } = request;
+        Ok(changed(self.users.add_user(&caller, &name, password(text), &roles, limits, reuse_name).await?))
     }
 
     async fn remove_user(&self, request: Request<v1::RemoveUserRequest>) -> Changed {

@@ -28,7 +28,7 @@ async fn applications_and_operators_need_only_one_address() -> Result<()> {
     for (name, password, role) in [("admin", "a long password", "admin"), ("app", "", "readwrite")] {
         let roles = vec![role.to_owned()];
         admin
-            .add_user(v1::AddUserRequest { name: name.into(), password: password.into(), roles, limits: None })
+            .add_user(v1::AddUserRequest { name: name.into(), password: password.into(), roles, ..Default::default() })
             .await?;
     }
     admin.enable_access(true).await?;

@@ -46,7 +46,7 @@ async fn the_primary_checks_the_client_and_not_the_member() -> Result<()> {
     admin.add_role(v1::AddRoleRequest { name: "app".into(), grants }).await?;
     for (name, password) in [("admin", ""), ("app", "password of app")] {
         let (name, roles) = (name.to_owned(), vec![name.to_owned()]);
-        admin.add_user(v1::AddUserRequest { name, password: password.into(), roles, limits: None }).await?;
+        admin.add_user(v1::AddUserRequest { name, password: password.into(), roles, ..Default::default() }).await?;
     }
     let token = admin.login("app", "password of app").await?.token;
     admin.set_host_rules(HOST_RULES).await?;

@@ -201,7 +201,7 @@ impl<'a> Session<'a> {
             Change::AddUser { name, password, roles, .. } => {
                 let password = password.as_ref().map_or("", Secret::expose).to_owned();
                 let request =
-                    v1::AddUserRequest { name: name.to_string(), password, roles: names(roles), limits: None };
+                    v1::AddUserRequest { name: name.to_string(), password, roles: names(roles), ..Default::default() };
                 client.add_user(request).await
             }
             Change::ChangeUser { name, add_roles, remove_roles, .. } => {
@@ -288,6 +288,7 @@ fn has_majority(status: &v1::StatusResponse) -> bool {
 fn access_of(shown: v1::ShowAccessResponse) -> anyhow::Result<Access> {
     let host_rules = parse_host_rules(&shown.host_rules.join("\n"))?;
     let mut access = Access { enabled: shown.enabled, strict: shown.strict_rights, host_rules, ..Access::default() };
+    access.removed_users = shown.reserved_names.iter().map(|name| name.parse()).collect::<Result<_, _>>()?;
     for role in shown.roles.iter().filter(|role| !role.built_in) {
         access.roles.insert(role.name.parse()?, role_with(&role.grants));
     }

@@ -26,6 +26,9 @@ pub enum UserCommand {
         /// Succeed without a change if the user exists, whatever its roles and password
         #[arg(long)]
         if_not_exists: bool,
+        /// Allow the name of a removed user, whose certificates then admit the new user unless they are revoked
+        #[arg(long)]
+        reuse_name: bool,
     },
     /// Remove a user, whose tokens and certificates then admit nobody
     Remove {

@@ -18,7 +18,7 @@ pub async fn run(client: &Client, command: UserCommand) -> anyhow::Result<Report
             let users = client.show_access().await?.users;
             return Ok(Report::new(table(&users), &users));
         }
-        UserCommand::Add { name, roles, password, if_not_exists } => {
+        UserCommand::Add { name, roles, password, if_not_exists, reuse_name } => {
             // In etcdctl, what follows a colon is the password.
             ensure!(
                 !name.contains(':') || password.no_password || password.new_password_file.is_some(),
@@ -33,7 +33,8 @@ pub async fn run(client: &Client, command: UserCommand) -> anyhow::Result<Report
                 true => format!("added user {name}, who has no role yet; see `understudy user grant`"),
                 false => format!("added user {name} with {}", listed(&roles)),
             };
-            match client.add_user(v1::AddUserRequest { name: name.clone(), password, roles, limits: None }).await {
+            let request = v1::AddUserRequest { name: name.clone(), password, roles, limits: None, reuse_name };
+            match client.add_user(request).await {
                 Err(ClientError::Invalid { .. }) if if_not_exists && exists(client, &name).await? => {
                     return Ok(Report::unchanged(&format!("user {name} exists already")));
                 }

@@ -21,6 +21,11 @@ pub fn check_access(file: &File, present: &Access) -> anyhow::Result<()> {
         )
     );
 
+    // The servers show only those removed users whose names they refuse.
+    if let Some(name) = present.removed_users.iter().find(|name| file.users.contains_key(*name)) {
+        return Err(UsageError(ChangeError::ReservedName(name.clone()).to_string()).into());
+    }
+
     for role in file.granted_roles() {
         let exists = BuiltIn::named(role.as_str()).is_some()
             || file.roles.contains_key(role)

@@ -179,8 +179,10 @@ fn new_values_precede_a_rollout_only_for_writes_or_a_removal() {
 
 #[test]
 fn a_file_that_the_cluster_would_refuse_has_no_plan() {
-    let found = found(&applied(&first(), SECOND));
+    let mut found = found(&applied(&first(), SECOND));
+    found.access.removed_users = vec!["old".parse().unwrap()];
     for (text, hint) in [
+        ("users.old = {}", "--reuse-name"),
         ("access.enabled = false", "never turns it off"),
         ("users.app.roles = ['shpo']", "no role shpo"),
         ("users.root.roles = []", "role admin"),
