@@ -77,7 +77,7 @@ impl Line {
     }
 
     /// An `unfence` that has begun counts, because it may end at any moment.
-    fn keeps_removed(&self, cluster: SystemId, other: SystemId) -> bool {
+    fn has_dismissed(&self, cluster: SystemId, other: SystemId) -> bool {
         self.has(NoteKind::Unfence, cluster, other) || self.has(NoteKind::Dismissal, cluster, other)
     }
 
@@ -87,12 +87,12 @@ impl Line {
 
     /// The clusters whose claims fence `cluster`.
     pub fn fences_of(&self, cluster: SystemId) -> BTreeSet<SystemId> {
-        self.claimants_of(cluster).filter(|other| !self.keeps_removed(cluster, *other)).collect()
+        self.claimants_of(cluster).filter(|other| !self.has_dismissed(cluster, *other)).collect()
     }
 
     /// The clusters in spite of whose claims this one has gone on.
     pub fn dismissed(&self) -> BTreeSet<SystemId> {
-        self.claimants_of(self.cluster).filter(|other| self.keeps_removed(self.cluster, *other)).collect()
+        self.claimants_of(self.cluster).filter(|other| self.has_dismissed(self.cluster, *other)).collect()
     }
 
     pub fn members(&self) -> BTreeSet<SystemId> {
@@ -107,7 +107,7 @@ impl Line {
     /// The other members that may take writes. An operator vouches for one that was dismissed by force, and so was not fenced.
     pub fn rivals(&self) -> BTreeSet<SystemId> {
         let is_vouched_for = |other| {
-            let is_forced = |by: &SystemId| self.keeps_removed(*by, other) && !self.has(NoteKind::Unfence, *by, other);
+            let is_forced = |by: &SystemId| self.has_dismissed(*by, other) && !self.has(NoteKind::Unfence, *by, other);
             self.ancestors.iter().chain([&self.cluster]).any(is_forced)
                 && !self.fences_of(self.cluster).contains(&other)
         };
@@ -118,7 +118,7 @@ impl Line {
 
     /// Whether a replacement with the id `attempt` could never take writes.
     pub fn is_void(&self, attempt: SystemId) -> bool {
-        self.keeps_removed(self.cluster, attempt) || !self.fences_of(attempt).is_empty()
+        self.has_dismissed(self.cluster, attempt) || !self.fences_of(attempt).is_empty()
     }
 
     /// One note for each directory that `cluster` reads: that of its predecessor, and its own. Releases before 0.8.0 have noted no
@@ -149,7 +149,7 @@ impl Line {
         after.notes.extend(&notes);
         for rival in after.rivals() {
             let inherits_claim = self.has(NoteKind::Claim, own, other) && !self.unexplained.contains(&rival);
-            if rival == other || (inherits_claim && after.keeps_removed(own, rival)) {
+            if rival == other || (inherits_claim && after.has_dismissed(own, rival)) {
                 return Err(rival);
             }
             notes.extend(inherits_claim.then(|| Note::own(NoteKind::Claim, own, rival)));
