@@ -104,7 +104,7 @@ services:
               'compose run --rm admin user remove NAME, for each user that you do not know' \
               'compose run --rm admin user passwd NAME, for each other user with a password' \
               'compose run --rm -T admin access set-hosts - < FILE, if you do not know the host rules' \
-              'compose run --rm admin user add admin --no-password --if-not-exists --reuse-name' \
+              'compose run --rm admin user add admin --no-password --if-not-exists' \
               'compose run --rm admin user grant admin admin' \
               'compose run --rm admin access enable'
 
