@@ -12,6 +12,7 @@
 //! | [`moment`] | finds the position of a time |
 //! | [`survey`] | adds what only the WAL shows to an index: times and restore points |
 
+mod absence;
 pub(crate) mod archive;
 pub(crate) mod command;
 mod continuation;

@@ -27,12 +27,15 @@ const OUTPUT_BYTES_READ_MAX: usize = 8 << 10;
 /// How a command has ended. Displayed with the beginning of its error output.
 pub struct CommandExit {
     pub status: ExitStatus,
-    output: String,
+    /// The first [`OUTPUT_BYTES_READ_MAX`] bytes of the error output, which may contain credentials.
+    pub(crate) output: String,
 }
 
 impl std::fmt::Display for CommandExit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { status, output } = self;
+        let status = self.status;
+        let line = self.output.split_whitespace().collect::<Vec<_>>().join(" ");
+        let output = cut(&without_credentials(&line), OUTPUT_CHARS_MAX);
         if output.is_empty() { write!(f, "{status}") } else { write!(f, "{status}: {output}") }
     }
 }
@@ -82,6 +85,8 @@ fn shell(command: &str, values: &[(char, &str)]) -> Command {
     let mut shell = Command::new("/bin/sh");
     let ExpandedCommand { script, variables } = expand(command, values);
     shell.arg("-c").arg(script).envs(variables);
+    // The message of a restore command is read, so it must not be translated. This changes no other part of the locale.
+    shell.env("LANGUAGE", "C");
     for secret in understudy_types::variable::SECRETS {
         shell.env_remove(secret);
     }
@@ -99,9 +104,8 @@ async fn wait(child: &mut Child) -> io::Result<CommandExit> {
     {
         tracing::debug!("a command has left a process in the background");
     }
-    let output = beginning.lock().clone();
-    let output = String::from_utf8_lossy(&output).split_whitespace().collect::<Vec<_>>().join(" ");
-    Ok(CommandExit { status, output: cut(&without_credentials(&output), OUTPUT_CHARS_MAX) })
+    let output = String::from_utf8_lossy(&beginning.lock()).into_owned();
+    Ok(CommandExit { status, output })
 }
 
 /// Reads everything, because the command must be able to write it, and keeps the beginning.
@@ -150,6 +154,6 @@ mod tests {
     async fn a_process_in_the_background_is_not_waited_for() {
         let ended = timeout(Duration::from_secs(30), run("sleep 600 & echo failed >&2; exit 3", &[])).await;
         let ended = ended.expect("soon").expect("a shell");
-        assert_eq!((ended.status.code(), ended.output.as_str()), (Some(3), "failed"));
+        assert_eq!((ended.status.code(), ended.output.as_str()), (Some(3), "failed\n"));
     }
 }

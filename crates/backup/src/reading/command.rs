@@ -1,7 +1,7 @@
 //! `--restore-command` fetches WAL that an `archive_command` has stored outside the repository.
 //!
-//! Only exit code 1, and those that the user names, mean that the archive lacks a file. Anything else ends the restore:
-//! otherwise a network error would look like the end of the archive.
+//! The exit codes that the user names mean that the archive lacks a file. So does 1, unless its message names another failure.
+//! Anything else ends the restore: otherwise a network error would look like the end of the archive.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,12 +17,13 @@ use understudy_types::data_dir::FETCHED;
 use understudy_types::{FileError, SegmentNo, TimelineId, run_blocking};
 use understudy_wal::{RealFiles, read_file};
 
+use super::absence::speaks_against_absence;
 use super::error::ArchiveError;
 use crate::repository::{history_file_name, latest_of};
 use crate::shell;
 
 /// The archive may lack the history of a timeline, because its primary was lost soon. A later one contains it.
-const MISSING_TIMELINES_MAX: u32 = 8;
+pub(crate) const MISSING_TIMELINES_MAX: u32 = 8;
 /// A command cannot list its archive. To tell a hole from the end, it is asked for this many next segments.
 const NEAR_SEGMENTS: u64 = 8;
 /// After those, the distance doubles this many times.
@@ -51,7 +52,7 @@ pub(crate) fn segments_after(missing: SegmentNo) -> impl Iterator<Item = Segment
 
 pub(crate) struct RestoreCommand<'a> {
     command: &'a str,
-    /// The exit codes, besides 1, with which the command says that the archive lacks a file.
+    /// The exit codes that mean that the archive lacks a file, whatever the message is.
     absent_codes: &'a [u8],
     absent: Mutex<AbsentSegments>,
     /// Where the command puts what it is asked for.
@@ -121,7 +122,8 @@ impl<'a> RestoreCommand<'a> {
         let ended = ended.map_err(|error| self.failed(name, error.to_string()))?;
         match ended.status.code().and_then(|code| u8::try_from(code).ok()) {
             Some(0) => {}
-            Some(code) if code == 1 || self.absent_codes.contains(&code) => return Ok(Err(ended.to_string())),
+            Some(code) if self.absent_codes.contains(&code) => return Ok(Err(ended.to_string())),
+            Some(1) if !speaks_against_absence(&ended.output, &[name, &path]) => return Ok(Err(ended.to_string())),
             Some(code @ ..=EXIT_CODE_MAX) => {
                 let again = if self.time_max.is_none() { "run the restore again when the command works; " } else { "" };
                 let advice = format!(

@@ -40,7 +40,7 @@ pub struct Request {
     pub archive_of: Option<NodeName>,
     /// A shell command that returns archived WAL. `None` if all of it is in the repository.
     pub restore_command: Option<String>,
-    /// The exit codes, besides 1, with which the restore command says that the archive lacks a file.
+    /// The exit codes of the restore command that mean that the archive lacks a file, whatever its message is.
     pub absent_codes: Vec<u8>,
     /// `None` if the repository is plain.
     pub key_file: Option<PathBuf>,

@@ -114,7 +114,8 @@ async fn a_command_that_fails_hangs_or_finds_nothing_is_not_the_end_of_the_archi
     let truncated = format!("test -f {archive}/%f && head -c 100000 {archive}/%f > %p");
     let (long, none) = (Duration::from_secs(60), Duration::ZERO);
     for (command, time_limit, expected) in [
-        ("echo no mount >&2; exit 1", long, "00000001.history: exit status: 1: no mount; check the command"),
+        ("echo not found >&2; exit 1", long, "00000001.history: exit status: 1: not found; check the command"),
+        ("echo Permission denied >&2; exit 1", long, "add --absent-exit-codes 1"),
         ("exit 23", long, "add --absent-exit-codes 23"),
         ("true", long, "it returned 0, but did not create"),
         ("sleep 600", none, "it was ended after hanging"),

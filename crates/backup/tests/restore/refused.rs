@@ -224,10 +224,11 @@ async fn a_restore_command_that_does_not_work_is_reported() {
     assert!(failure("true").await.starts_with(&format!("{prefix}it returned 0, but did not create ")));
     let text = failure("echo text > %p").await;
     assert!(text.starts_with("the restore command failed for 00000002.history: the file is damaged"), "{text}");
-    let segment = "case %f in *.history) ";
+    let segment = "case %f in *.history|*.marker) ";
     // A segment that is missing ends the archive, so that a command that fails otherwise would hide commits.
     for (command, reason) in [
         ("echo timed out >&2; exit 2", "exit status: 2: timed out; run the restore again"),
+        ("echo cp: %f: Permission denied >&2; exit 1", "Permission denied; run the restore again"),
         ("nonsense-%f", "exit status: 127"),
         ("kill -9 $$", "signal: 9 (SIGKILL)"),
     ] {
@@ -244,6 +245,9 @@ async fn a_restore_command_that_does_not_work_is_reported() {
     // A segment that is absent is a hole if later ones exist.
     let text = failure(&format!("case %f in *04|*05) exit 1;; esac; {works}")).await;
     assert!(text.contains("segment 000000010000000000000004 is missing in the archive"), "{text}");
+    let request = Request { absent_codes: vec![1], ..with(&format!("{works} || ! echo denied >&2")) };
+    let other_dir = tempfile::tempdir().unwrap();
+    restore(&request, TargetAction::Pause, other_dir.path(), &watch::Sender::default()).await.unwrap();
     let request = Request { absent_codes: vec![2], ..with(&format!("{works} || exit 2")) };
     let restored = restore(&request, TargetAction::Promote, dir.path(), &watch::Sender::default()).await.unwrap();
     assert!(

@@ -330,7 +330,7 @@ server_settings! {
     restore_command: Option<String> = "", Text, "a shell command, such as cp /mnt/archive/%f %p",
         command, |command| command.clone().unwrap_or_default();
 
-    /// Exit codes besides 1 with which restore_command says that the archive lacks a file
+    /// Exit codes with which restore_command says that the archive lacks a file; 1 also does, unless its message names another failure
     absent_exit_codes: Vec<u8> = "", Text, "numbers from 1 to 125, separated by commas",
         exit_codes,
         |codes| codes.iter().map(u8::to_string).collect::<Vec<_>>().join(",");

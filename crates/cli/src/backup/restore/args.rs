@@ -59,8 +59,8 @@ pub struct RestoreArgs {
     /// to which the command copies it, %r the first segment that is needed. For clusters with an archive_command
     #[arg(long, value_name = "COMMAND", conflicts_with = "archive_of")]
     pub restore_command: Option<String>,
-    /// Exit codes besides 1 with which the restore command says that the archive lacks a file, for example 23 for rsync.
-    /// Every other failure ends the restore
+    /// Exit codes with which the restore command says that the archive lacks a file, for example 23 for rsync. Code 1
+    /// also does, unless its message names another failure. Every other failure ends the restore
     #[arg(long, value_name = "CODES", value_delimiter = ',', requires = "restore_command",
         value_parser = clap::value_parser!(u8).range(1..=i64::from(EXIT_CODE_MAX)))]
     pub absent_exit_codes: Vec<u8>,
