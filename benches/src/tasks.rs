@@ -36,6 +36,7 @@ const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(180);
 const RESEED_POLL: Duration = Duration::from_millis(200);
 /// These two are in the directory of the servers.
 const BACKUP: &str = "backup";
+const FIRST_BACKUP: &str = "first-backup";
 const RESTORED: &str = "restored";
 
 pub async fn measure(servers: &mut Servers, system: &System, task: Task, options: &Options) -> Result<Turn> {
@@ -85,14 +86,13 @@ struct Operator<'a> {
 impl Operator<'_> {
     async fn prepare(&mut self, task: Task) -> Result<()> {
         let backup = self.servers.dir().join(BACKUP);
-        if matches!(task, Task::Backup | Task::NextBackup | Task::Restore) && !backup.exists() {
+        if matches!(task, Task::NextBackup | Task::Restore) && !backup.exists() {
             if self.system.api == Api::RustClient {
                 fs::create_dir(&backup)?;
                 self.understudy(&["config", "set", &format!("archive_url={}", backup.display())]).await?;
                 self.understudy(&["wal", "switch"]).await?;
                 self.wait_for_archive().await?;
-            }
-            if task != Task::Backup {
+            } else {
                 self.perform(Task::Backup).await?;
             }
         }
@@ -129,7 +129,9 @@ impl Operator<'_> {
                 self.etcd("etcdctl", &["snapshot", "save", BACKUP, "--endpoints", &addresses[self.standby()]]).await
             }
             (Task::Backup, Api::Postgres) => run(self.servers.postgres()?.backup_command(BACKUP)).await,
-            (Task::Backup | Task::NextBackup, _) => self.understudy(&["backup", "create"]).await,
+            // The repository of the cluster gets its first backup automatically.
+            (Task::Backup, _) => self.understudy(&["backup", "create", "--to", FIRST_BACKUP]).await,
+            (Task::NextBackup, _) => self.understudy(&["backup", "create"]).await,
             (Task::Restore, Api::Etcd) => {
                 self.etcd("etcdutl", &["snapshot", "restore", BACKUP, "--data-dir", RESTORED]).await
             }
@@ -144,6 +146,9 @@ impl Operator<'_> {
         if task == Task::Load {
             return self.servers.fill().await;
         }
+        if task == Task::Backup && self.system.api == Api::RustClient {
+            fs::remove_dir_all(self.servers.dir().join(FIRST_BACKUP))?;
+        }
         if task == Task::Restore {
             fs::remove_dir_all(self.servers.dir().join(RESTORED))?;
         }
@@ -157,11 +162,12 @@ impl Operator<'_> {
         (self.primary + 1) % NODES
     }
 
-    /// A new archive first gets the WAL that the nodes still have, which is no part of a backup.
+    /// A new repository first gets the WAL that the nodes still have, and a backup. Neither is part of a measurement.
     async fn wait_for_archive(&mut self) -> Result<()> {
         let has_caught_up = |view: &View| {
             let archive = view.primary()?.archive.as_ref()?;
-            (archive.reached_lsn > 0 && archive.waiting_bytes == 0).then_some(())
+            let has_backup = view.primary()?.repository_health()?.restorable_from.is_some();
+            (has_backup && archive.reached_lsn > 0 && archive.waiting_bytes == 0).then_some(())
         };
         self.servers.understudy()?.wait_for("the archive to catch up", ARCHIVE_WAIT_MAX, has_caught_up).await
     }

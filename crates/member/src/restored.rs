@@ -23,7 +23,9 @@ use tokio::sync::watch;
 use understudy_backup::follow::recovery::{Promotion, Recovery};
 use understudy_backup::follow::{CommandArchive, FollowError, ReplayEnd};
 use understudy_backup::new_cluster::NewCluster;
+use understudy_backup::reading::ArchiveError;
 use understudy_backup::replacement::{CaughtUp, Claim, DataError, LocalEvidence, PausedData, Promoted};
+use understudy_backup::repository::Repository;
 use understudy_backup::restore::{RestoreError, RestoreProgress};
 use understudy_engine::Engine;
 use understudy_rules::replacement::Kind;
@@ -56,7 +58,7 @@ pub struct StandbyOf {
     pub system_id: Option<SystemId>,
     /// `None` if the WAL is in the repository.
     pub restore_command: Option<String>,
-    /// The exit codes, besides 1, with which the restore command says that the archive lacks a file.
+    /// The exit codes of the restore command that mean that the archive lacks a file, whatever its message is.
     pub absent_codes: Vec<u8>,
     pub cleanup_command: Option<String>,
 }
@@ -117,6 +119,18 @@ fn failed(error: RestoreError) -> NodeError {
     DataDirError::from(Box::new(error)).into()
 }
 
+/// What a new standby waits for after `error`. `None` if waiting does not help.
+async fn awaited_after(error: &RestoreError) -> Option<&'static str> {
+    if matches!(error, RestoreError::Repository(error) if error.is_unread()) {
+        return Some("the archive");
+    }
+
+    // An id without a directory is probably a wrong one.
+    let RestoreError::Archive(ArchiveError::NoBackup { url, system_id, .. }) = error else { return None };
+    let is_archiving = Repository::clusters(url).await.is_ok_and(|clusters| clusters.contains(system_id));
+    is_archiving.then_some("the first backup")
+}
+
 impl RestoredNode {
     /// `recovery` is the data in the directory. Without it, the configuration must name an archive.
     pub fn new(node: Arc<NodeHandles>, callers: Callers, recovery: Option<Recovery>) -> Self {
@@ -160,7 +174,7 @@ impl RestoredNode {
         Ok(ExitReason::Promoted)
     }
 
-    /// Fetches the backup of a new standby. Waits while the archive cannot be reached.
+    /// Fetches the backup of a new standby. Waits while the archive cannot be reached, or has no backup yet.
     async fn prepare(&mut self) -> Result<Recovery, NodeError> {
         let (progress, mut shown) = watch::channel(RestoreProgress::default());
         let node = Arc::clone(&self.node);
@@ -175,14 +189,14 @@ impl RestoredNode {
         };
         let fetching = async {
             loop {
-                match self.fetch(&progress).await {
-                    Err(RestoreError::Repository(error)) if error.is_unread() => {
-                        self.node.set_waiting_for(Some("this server waits for the archive".to_owned()));
-                        self.node.show_problem(Some(error.to_string()));
-                        tokio::time::sleep(CHECK_INTERVAL).await;
-                    }
-                    fetched => return fetched.map_err(failed),
-                }
+                let error = match self.fetch(&progress).await {
+                    Ok(recovery) => return Ok(recovery),
+                    Err(error) => error,
+                };
+                let Some(awaited) = awaited_after(&error).await else { return Err(failed(error)) };
+                self.node.set_waiting_for(Some(format!("this server waits for {awaited}")));
+                self.node.show_problem(Some(error.to_string()));
+                tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -325,6 +339,7 @@ impl NodeHandles {
         }
         let replaying = async {
             recovery.update_history(engine).await?;
+            self.publish_users(recovery, false);
             self.publish_history(recovery);
             if let Err(error) = recovery.update_settings().await {
                 tracing::warn!(%error, "cannot take the settings of the newest backup");

@@ -23,10 +23,17 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Creates the directory and tells the cluster to archive there.
+    /// Creates the directory, tells the cluster to archive there, and waits for its first backup.
     pub async fn begin(cluster: &Cluster) -> Result<Archive> {
+        let archive = Self::set_up(cluster).await?;
+        archive.wait_first_backup(cluster).await?;
+        Ok(archive)
+    }
+
+    /// Like [`Self::begin`], for a cluster that makes no first backup.
+    pub async fn set_up(cluster: &Cluster) -> Result<Archive> {
         let archive = Archive { dir: cluster.dir().join("archive"), aside: cluster.dir().join("archive-aside") };
-        std::fs::create_dir(&archive.dir)?;
+        std::fs::create_dir_all(&archive.dir)?;
         let client = cluster.client(&cluster.wait_settled().await?, ANSWER_TIMEOUT);
         client
             .set_settings(&[("archive_url", &archive.url()), ("archive_timeout", "1s")])
@@ -40,6 +47,16 @@ impl Archive {
         let client = cluster.client(&cluster.wait_settled().await?, ANSWER_TIMEOUT);
         client.set_settings(&[("archive_encryption", "on")]).await?;
         Self::begin(cluster).await
+    }
+
+    pub async fn wait_first_backup(&self, cluster: &Cluster) -> Result<()> {
+        let is_complete = |view: &View| {
+            let status = view.primary()?;
+            let mut manifests = std::fs::read_dir(self.dir.join(&status.system_id).join("backups")).ok()?.flatten();
+            let is_stored = manifests.any(|file| file.path().extension().is_some_and(|extension| extension == "json"));
+            (is_stored && status.members.iter().all(|member| member.backups.is_empty())).then_some(())
+        };
+        cluster.wait_for("the first backup", WAIT_MAX, is_complete).await
     }
 
     pub fn dir(&self) -> &std::path::Path {
@@ -118,6 +135,15 @@ impl Archive {
         ensure!(count > 0, "no segment was compared");
         Ok(names.len())
     }
+}
+
+/// Lets each backup of `cluster` in the repository at `dir` fail, until the returned file is removed.
+pub async fn block_backups(cluster: &Cluster, dir: &Path) -> Result<PathBuf> {
+    let system_id = cluster.wait_for("a primary", WAIT_MAX, |view| Some(view.primary()?.system_id.clone())).await?;
+    std::fs::create_dir_all(dir.join(&system_id))?;
+    let obstacle = dir.join(system_id).join("holds");
+    std::fs::write(&obstacle, "")?;
+    Ok(obstacle)
 }
 
 fn stored_segments(wal: &Path) -> Result<Vec<String>> {

@@ -11,6 +11,7 @@ use cluster_tests::view::View;
 use serde_json::Value;
 use tokio::process::Command;
 
+use crate::backup::archive::Archive;
 use crate::replication::seeding::fill;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,14 +67,14 @@ async fn backups_are_made_verified_and_removed() -> Result<()> {
     let (code, _, error) = backup(&cluster, &["create"]).await?;
     ensure!(code == 1 && error.contains("config set archive_url="), "{code}: {error}");
 
-    let repository = tempfile::tempdir()?;
-    let url = format!("file://{}", repository.path().display());
-    cluster.client("n1", ANSWER_TIMEOUT).set_settings(&[("archive_url", &url)]).await?;
+    let archive = Archive::begin(&cluster).await?;
+    let url = archive.url();
+    let automatic = json(&cluster, &["list"]).await?["backups"][0].clone();
     fill(&cluster, "first", 100).await?;
     let first = json(&cluster, &["create", "--label", "monday"]).await?;
     let primary = cluster.wait_settled().await?;
     ensure!(first["node"] != primary.as_str() && first["label"] == "monday", "{first}");
-    let cluster_dir = std::fs::read_dir(repository.path())?.next().context("a cluster")??.path();
+    let cluster_dir = std::fs::read_dir(archive.dir())?.next().context("a cluster")??.path();
     let objects = cluster_dir.join("objects");
     let before = stored_bytes(&objects)?;
     ensure!(before > 100 * 400_000, "{before}");
@@ -84,13 +85,13 @@ async fn backups_are_made_verified_and_removed() -> Result<()> {
     ensure!(second["node"] == first["node"] && added < before / 4, "{second}: {added} of {before}");
 
     let list = json(&cluster, &["list"]).await?;
-    ensure!(list["backups"] == Value::Array(vec![first.clone(), second.clone()]), "{list}");
+    ensure!(list["backups"] == Value::Array(vec![automatic.clone(), first.clone(), second.clone()]), "{list}");
     let summary = json(&cluster, &["verify"]).await?;
-    ensure!(summary["backups"] == 2 && summary["problems"] == 0, "{summary}");
+    ensure!(summary["backups"] == 3 && summary["problems"] == 0, "{summary}");
 
-    let id = first["id"].as_str().context("an id")?;
+    let ids = vec![automatic["id"].clone(), first["id"].clone()];
     let expired = json(&cluster, &["expire", "--keep", "1"]).await?;
-    ensure!(expired["removed"] == Value::Array(vec![id.into()]) && expired["files"] == 0, "{expired}");
+    ensure!(expired["removed"] == Value::Array(ids) && expired["files"] == 0, "{expired}");
     age_holds(&cluster_dir)?;
     let expired = json(&cluster, &["expire", "--keep", "1"]).await?;
     ensure!(expired["removed"] == Value::Array(Vec::new()) && expired["files"].as_u64() > Some(0), "{expired}");

@@ -10,8 +10,7 @@ use cluster_tests::view::View;
 use tokio::process::Command;
 use understudy_api::v1;
 
-use crate::api::bad_input::refused;
-use crate::backup::archive::Archive;
+use crate::backup::archive::{Archive, block_backups};
 use crate::replication::seeding::fill;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,16 +61,17 @@ async fn ensure_read_only(client: &NodeClient) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_follows_an_archive_and_becomes_a_cluster_when_the_old_one_is_lost() -> Result<()> {
     let mut cluster = Cluster::start(&Options::default()).await?;
-    let archive = Archive::begin(&cluster).await?;
+    let obstacle = block_backups(&cluster, &cluster.dir().join("archive")).await?;
+    let archive = Archive::set_up(&cluster).await?;
     let mut elsewhere = elsewhere(&["--standby-of", &archive.url()])?;
     fill(&cluster, "zero", 1).await?;
     archive.wait_complete(&cluster).await?;
-    let text = refused(&elsewhere, "s", |_| {}).await?;
-    ensure!(text.contains("create one with: understudy backup create"), "{text}");
+    elsewhere.start_node("s")?;
+    elsewhere.wait_for_log("s", "contains no backup").await?;
 
     fill(&cluster, "one", 5).await?;
+    std::fs::remove_file(obstacle)?;
     understudy(&["--endpoints", &cluster.endpoints().join(","), "backup", "create"]).await?;
-    elsewhere.start_node("s")?;
     let primary = cluster.wait_settled().await?;
     cluster.kill9(&primary)?;
     cluster.exclude(&primary);

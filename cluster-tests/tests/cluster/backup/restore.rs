@@ -265,9 +265,11 @@ impl Lost {
 
         // Now the repository has two clusters.
         self.archive.wait_complete(&cluster).await?;
+        self.archive.wait_first_backup(&cluster).await?;
         let refused = restore_into(&cluster.dir().join("again")).err().context("a restore of two clusters")?;
         let (refused, NewCluster { system_id, old_system_id, .. }) = (format!("{refused:#}"), restored);
-        let has_both = refused.contains(&format!("{system_id} (no backup) which descends from {old_system_id}"))
+        let has_both = refused.contains(&format!("{system_id} (newest backup 2"))
+            && refused.contains(&format!("which descends from {old_system_id}"))
             && refused.contains(&format!("{old_system_id} (newest backup 2"));
         ensure!(has_both, "{refused}");
         cluster.finish().await?;

@@ -11,7 +11,7 @@ use cluster_tests::{ports, requires};
 use tokio::time::{Duration, Instant, sleep};
 use understudy_api::v1::Consistency;
 
-use crate::backup::archive::Archive;
+use crate::backup::archive::{Archive, block_backups};
 use crate::membership::members::at;
 use crate::replication::seeding::fill;
 
@@ -63,9 +63,10 @@ async fn the_alerts_and_the_dashboard_show_the_state_of_a_cluster() -> Result<()
     cluster.wait_settled().await?;
     at(&cluster, &["pause"]).await?;
     wait_for(&url, r#"ALERTS{alertname="UnderstudyFailoverPaused"}"#).await?;
-    Archive::begin(&cluster).await?;
+    let obstacle = block_backups(&cluster, &cluster.dir().join("archive")).await?;
+    Archive::set_up(&cluster).await?;
     wait_for(&url, r#"ALERTS{alertname="UnderstudyNoRecentBackup"}"#).await?;
-    at(&cluster, &["backup", "create"]).await?;
+    std::fs::remove_file(obstacle)?;
     // The primary looks for backups again when a setting changes.
     at(&cluster, &["resume"]).await?;
     wait_for(&url, r#"absent(ALERTS{alertname="UnderstudyNoRecentBackup"})"#).await?;

@@ -202,15 +202,15 @@ async fn a_primary_that_is_cut_off_from_its_spare_hands_over_through_the_reposit
     ensure!(report["complete"] == true, "{report}");
     ensure!(!cluster.client("a", WAIT_MAX).status().await?.fenced.is_empty());
     cluster.kill9("a")?;
-    cluster.start_node("b")?;
-    wait_for_key(&cluster, "b", "last", Consistency::Linearizable).await?;
 
     // Until the new cluster has a backup, and for earlier moments, the old one counts.
     let new = report["system_id"].as_str().context("an id")?;
-    put(&cluster, "b", "new").await?;
     let list = async || understudy(&["backup", "list", "--from", &archive.url(), "-o", "json"]).await;
     let old_backups = list().await?;
     assert_eq!(restored_keys(&archive.url(), &[]).await?, ["last"]);
+    cluster.start_node("b")?;
+    wait_for_key(&cluster, "b", "last", Consistency::Linearizable).await?;
+    put(&cluster, "b", "new").await?;
     at(&cluster, &["backup", "create"]).await?;
     assert_eq!(restored_keys(&archive.url(), &[]).await?, ["last", "new"]);
     let old_backup =

@@ -162,12 +162,12 @@ async fn the_data_of_an_outvoted_member_reaches_no_dump_no_restore_and_no_undo()
     let deleted: Value = serde_json::from_str(&at(&cluster, &["delete", "other", "-o", "json"]).await?)?;
     exits_with(3, &cluster, &["verify"]).await?;
 
-    // The cluster marks the second backup, and replaces it.
+    // The cluster marks the last backup, and replaces it.
     eventually("a backup of another member", async || {
         let list: Value = serde_json::from_str(&at(&cluster, &["backup", "list", "-o", "json"]).await?)?;
         let backups = list["backups"].as_array().context("backups")?;
         let marks: Vec<bool> = backups.iter().map(|backup| backup["problem"] != "").collect();
-        ensure!(marks == [false, true, false] && backups[2]["node"] != victim.as_str(), "{list}");
+        ensure!(marks == [false, false, true, false] && backups[3]["node"] != victim.as_str(), "{list}");
         Ok(())
     })
     .await?;

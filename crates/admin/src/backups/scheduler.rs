@@ -1,5 +1,5 @@
-//! The base backups that the primary makes by itself, as `backup_schedule` and `backup_keep` say, and when the
-//! [`ScrubTask`] needs one.
+//! The base backups that the primary makes automatically: as `backup_schedule` and `backup_keep` say, and whenever the archive
+//! cannot be restored without one. That is so in a new repository, after a gap, and when the [`ScrubTask`] has found damage.
 //!
 //! The state is in the repository alone (see [`Schedule`]), so a new primary simply goes on. The backup itself is made by the
 //! node that the command line would choose, too.
@@ -45,6 +45,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const BACKOFF: Backoff = Backoff::from_millis(1_000, 3_600_000);
 /// The node that makes a backup reports twice a second.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// How long the first backup of a repository waits after its archive has begun. A standby that knows of the archive refuses a
+/// directory that lacks it.
+const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(1);
 const LABEL: &str = "scheduled";
 
 /// What the primary knows about the backups, for metrics. All fields are empty on other nodes.
@@ -72,6 +75,7 @@ pub async fn make_scheduled_backups(
         repair: (Instant::now(), BACKOFF),
         expiry: Expiry::Unknown,
         checked_on: None,
+        first_backup_at: None,
         state,
         next_at: Instant::now(),
         backoff: BACKOFF,
@@ -94,6 +98,8 @@ struct Scheduler {
     expiry: Expiry,
     /// The timeline on which the repository was compared with the history. From then on, the archiver does that.
     checked_on: Option<TimelineId>,
+    /// When the first backup is due. `None` if the repository has one, or if its archive has not begun.
+    first_backup_at: Option<Instant>,
     state: watch::Sender<BackupState>,
     /// No backup starts earlier, because the last one failed.
     next_at: Instant,
@@ -117,26 +123,30 @@ impl Scheduler {
             if view.cluster.settings.archive_url != settings.archive_url {
                 self.scrub_task.forget();
                 self.expiry = Expiry::Unknown;
+                self.first_backup_at = None;
             }
             let news = KnownChanges::of(&view);
+            let began = Instant::now();
             if let Err(why) = self.check(&view).await {
                 self.problems.set(Task::Repository, why);
                 self.state.send_modify(|state| state.failures += 1);
                 self.next_at = Instant::now() + self.backoff.next_pause();
             }
             // The archiver may find another history first, and only this task leaves the note.
-            let was_failing = is_failing(&view);
+            let archiving = |view: &NodeView| (has_begun(view), is_failing(view));
+            let was_archiving = archiving(&view);
             settings.clone_from(&view.cluster.settings);
             let now = Instant::now();
             let verify_interval = Duration::from_millis(settings.verify_interval_ms);
             let sooner = [self.next_at, self.repair.0, now + verify_interval]
                 .into_iter()
                 .chain(self.expiry.retry_at())
-                .filter(|at| *at > now);
+                .filter(|at| *at > now)
+                .chain(self.first_backup_at.filter(|at| *at > began));
             tokio::select! {
                 () = sleep_until(sooner.fold(now + CHECK_INTERVAL, Instant::min)) => {}
                 () = self.scrub_task.wait(self.views.clone(), news) => self.expiry.hasten(),
-                changed = views.wait_for(|view| view.cluster.settings != settings || view.primary_of.is_none() || is_failing(view) != was_failing) => {
+                changed = views.wait_for(|view| view.cluster.settings != settings || view.primary_of.is_none() || archiving(view) != was_archiving) => {
                     if changed.is_err() {
                         return;
                     }
@@ -172,7 +182,13 @@ impl Scheduler {
         (self.next_at, self.backoff) = (Instant::now(), BACKOFF);
         self.expire_if_due().await;
         match self.expiry.problem().or(looked.err().map(Problem::from)) {
-            None => self.problems.clear(Task::Repository),
+            None => {
+                self.problems.clear(Task::Repository);
+                // Without a schedule, no later backup would end the count, for example after one of an operator.
+                if self.scrub_task.need_of_backup().is_none() {
+                    self.state.send_modify(|state| state.failures = 0);
+                }
+            }
             Some(why) => self.problems.set(Task::Repository, why),
         }
         Ok(())
@@ -243,7 +259,13 @@ impl Scheduler {
         let backups = if is_due || gap.is_some() { repository.backups().await?.readable } else { Vec::new() };
         // What was written after a gap can only be restored from a backup that was made after it.
         let is_behind_gap = gap.is_some_and(|gap| backups.iter().all(|backup| backup.at.lsn < gap.until));
-        if !is_due && !is_behind_gap {
+        // `newest` omits a backup with a start in the future, which is as good as any other.
+        let is_empty = newest.is_none() && repository.manifest_names().await?.is_empty();
+        let now = Instant::now();
+        self.first_backup_at =
+            (is_empty && has_begun(view)).then(|| self.first_backup_at.unwrap_or(now + FIRST_BACKUP_DELAY));
+        let is_first = self.first_backup_at.is_some_and(|at| at <= now);
+        if !is_due && !is_behind_gap && !is_first {
             self.checked_on = view.primary_of;
             self.repair(repository).await?;
             return Schedule::check_matches(&settings.backup_schedule)
@@ -251,7 +273,13 @@ impl Scheduler {
         }
 
         let Some(view) = self.view_of_primary().await else { return Ok(()) };
-        let created = self.create(&backup_sources(&view, backups.last().map(|backup| &backup.node))).await;
+        let mut sources = backup_sources(&view, backups.last().map(|backup| &backup.node));
+        let mut created = self.create(&sources).await;
+        // A standby may have another directory under the same URL, or may not know the URL yet.
+        if created.is_ok() && is_empty && repository.manifest_names().await?.is_empty() {
+            sources.retain(|source| source.role() == v1::MemberRole::Primary);
+            created = self.create(&sources).await;
+        }
         created.map_err(|why| format!("the scheduled backup has failed: {why}"))?;
         self.expiry = Expiry::Due;
         Ok(())
@@ -358,6 +386,11 @@ fn backup_sources(view: &NodeView, previous: Option<&NodeName>) -> Vec<v1::Membe
 /// It does not keep the engine open, so a repository may hang meanwhile.
 fn wal_source(upstream: &Upstream) -> Option<WalSource> {
     upstream.data_source().map(|source| WalSource::of(&source.engine, source.wal_dir))
+}
+
+fn has_begun(view: &NodeView) -> bool {
+    let progress = view.archive.as_ref().and_then(|(_, archiver)| archiver.progress);
+    progress.zip(own_archive(view)).is_some_and(|(progress, location)| progress.archive == location.id())
 }
 
 fn is_failing(view: &NodeView) -> bool {

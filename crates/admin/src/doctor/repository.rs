@@ -160,7 +160,9 @@ fn of_health(health: &v1::RepositoryHealth) -> Option<Finding> {
 pub(super) fn of_backups(cluster: &str, backups: &[v1::BackupInfo], now_ms: i64) -> Option<Finding> {
     let create = format!("run: {}; for regular backups, set backup_schedule", command_for(cluster, "backup create"));
     let Some(newest) = backups.iter().filter_map(|backup| backup.end_time).map(|time| time.seconds).max() else {
-        return Some(failure(Kind::NoBackup, "there is no base backup, so the archive cannot be restored", create));
+        let advice =
+            format!("the primary makes the first one automatically; if it fails, remove the cause and {create}");
+        return Some(failure(Kind::NoBackup, "there is no base backup, so the archive cannot be restored", advice));
     };
     let days = (now_ms / 1_000 - newest) / DAY_SECONDS;
     (days >= BACKUP_DAYS_MAX)

@@ -67,8 +67,8 @@ pub fn archive_note(url: &str, old_system_id: impl Display, system_id: impl Disp
     let url = one_line(url);
     format!(
         "the new cluster will archive to {url}, in a directory of its own; to choose the old cluster there, give \
-         --system-id {old_system_id}\nonce it runs, it needs its own backup: {}\n",
-        command_for(system_id, "backup create")
+         --system-id {old_system_id}\nonce it runs, it makes its own first backup; this shows when that is complete: {}\n",
+        command_for(system_id, "backup list")
     )
 }
 

@@ -92,6 +92,7 @@ pub(super) async fn follow_moves(node: Arc<NodeHandles>) {
             hold,
             searched: None,
             has_backup: false,
+            has_earlier_backup: false,
             is_reported: false,
             reached: Lsn::INVALID,
             end: None,
@@ -120,6 +121,8 @@ struct Overlap {
     /// When the new repository was last searched, and how often the members had used it by then.
     searched: Option<(Instant, u64)>,
     has_backup: bool,
+    /// The new repository has a backup from before the change, so the primary makes no first one.
+    has_earlier_backup: bool,
     is_reported: bool,
     /// How far the old archive reaches, and how far it must. Choosing the end fills a segment, so it outlasts a failure.
     reached: Lsn,
@@ -187,7 +190,7 @@ impl Overlap {
             if self.end.is_none() && self.is_covered().await {
                 self.end = Some(end_segment(&self.node).await?.lsn);
             }
-            self.report(self.end.is_none() && state.settings.backup_schedule.is_empty());
+            self.report(self.end.is_none() && self.has_earlier_backup && state.settings.backup_schedule.is_empty());
 
             // A repository that hangs must not keep the data open.
             let (wal, oldest) = {
@@ -208,7 +211,7 @@ impl Overlap {
     fn report(&mut self, is_endless: bool) {
         if std::mem::replace(&mut self.is_reported, is_endless) != is_endless {
             let problem = format!(
-                "the former repository {} still receives WAL, because the new one has no backup and none is scheduled; run: {}",
+                "the former repository {} still receives WAL, because the new one has no recent backup and none is scheduled; run: {}",
                 self.repository.url(),
                 command_for(self.old.system_id, "backup create")
             );
@@ -227,6 +230,7 @@ impl Overlap {
             self.searched = Some((Instant::now(), uses));
             let backups = new.backups().await.unwrap_or_default().readable;
             self.has_backup |= backups.iter().any(|backup| backup.at.lsn >= self.moved_at);
+            self.has_earlier_backup = backups.iter().any(|backup| backup.at.lsn < self.moved_at);
         }
         self.has_backup
     }

@@ -58,7 +58,7 @@ pub async fn check_numbered_keys(cluster: &Cluster, count: u64) -> Result<()> {
 }
 
 pub async fn back_up_with(earlier: &Path, cluster: &Cluster) -> Result<Archive> {
-    let archive = Archive::begin(cluster).await?;
+    let archive = Archive::set_up(cluster).await?;
     // The checks at the end read all WAL, which short segments would push out.
     at(cluster, &["config", "set", "archive_timeout=1h", "wal_keep_size=1GiB"]).await?;
     run(earlier, cluster, &["backup", "create", "--label", "before"]).await?;

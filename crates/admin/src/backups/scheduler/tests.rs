@@ -1,11 +1,13 @@
 use std::collections::BTreeSet;
 
 use tokio::sync::mpsc;
+use understudy_backup::archive::ArchiveStatus;
 use understudy_backup::repository::{BackupManifest, Encryption};
 use understudy_engine::{Engine, EngineConfig, SystemClock};
 use understudy_member::mesh::confirmer::Claim;
 use understudy_member::mesh::{Answer, OutgoingHeartbeat};
-use understudy_rules::state::ClusterState;
+use understudy_rules::retention::archive::ArchiveProgress;
+use understudy_rules::state::{ClusterState, Member, MemberKind, Tags};
 use understudy_store::MemoryStore;
 use understudy_types::{Lsn, NodeId, Position, SegmentSize, SystemId, TimelineId};
 use understudy_wal::RealFiles;
@@ -46,6 +48,7 @@ impl Fixture {
             repair: (Instant::now(), BACKOFF),
             expiry: Expiry::Unknown,
             checked_on: None,
+            first_backup_at: None,
             state: watch::Sender::default(),
             next_at: Instant::now(),
             backoff: BACKOFF,
@@ -74,6 +77,19 @@ impl Fixture {
         let engine = Engine::open(config, Arc::new(RealFiles), store, clock).unwrap();
         let claim = Claim { timeline: TimelineId::FIRST, voters: BTreeSet::from([ME]), engine };
         self.scheduler.confirmer.claim(Some(claim)).await;
+    }
+
+    /// The present view, after this node has become a member and has begun its archive.
+    fn view_with_archive(&self) -> NodeView {
+        let mut view = NodeView::clone(&self.views.get());
+        let name = "a".parse().unwrap();
+        let me = Member { name, address: String::new(), voter: true, kind: MemberKind::Regular, tags: Tags::default() };
+        Arc::make_mut(&mut view.cluster).members.insert(ME, me);
+
+        let archive = own_archive(&view).unwrap().id();
+        let progress = Some(ArchiveProgress { archive, reached: Position::default(), gap: None });
+        view.archive = Some((self.repository.url().to_owned(), ArchiveStatus { progress, ..ArchiveStatus::default() }));
+        view
     }
 
     async fn check(&mut self) -> Result<(), String> {
@@ -148,6 +164,27 @@ async fn only_a_confirmed_primary_makes_backups_even_if_another_one_is_damaged()
         fixture.check().await,
         Err("the scheduled backup has failed: no node with data is reachable".to_owned())
     );
+}
+
+#[tokio::test]
+async fn a_primary_without_a_schedule_makes_only_the_first_backup() {
+    let mut fixture = Fixture::new().await;
+    fixture.confirm().await;
+    fixture.set_schedule("");
+    let repository = fixture.repository.clone();
+    let view = fixture.view_with_archive();
+    assert_eq!(fixture.scheduler.back_up_if_needed(&view, &repository, None).await, Ok(()));
+    assert_eq!(fixture.scheduler.first_backup_at, None);
+
+    for id in ["20200101T000000Z", "20200102T000000Z"] {
+        repository.remove_manifest(id).await.unwrap();
+    }
+    assert_eq!(fixture.scheduler.back_up_if_needed(&view, &repository, None).await, Ok(()));
+    assert!(fixture.scheduler.first_backup_at.is_some());
+
+    fixture.scheduler.first_backup_at = Some(Instant::now());
+    let problem = fixture.scheduler.back_up_if_needed(&view, &repository, None).await.unwrap_err();
+    assert_eq!(problem.text, "the scheduled backup has failed: no node with data is reachable");
 }
 
 #[tokio::test]
