@@ -90,6 +90,13 @@ impl Authorizer {
         !is_replaying && self.holds_in_both(|access| access::check(access, caller, Need::Admin).is_ok())
     }
 
+    /// The later one of the two states that each check consults.
+    pub fn newest_access(&self) -> Arc<Access> {
+        let viewed = self.view.with(|view| Arc::clone(view.access()));
+        let applied = self.applied.with(|applied| Arc::clone(&applied.state.access));
+        std::cmp::max_by_key(viewed, applied, |access| access.revision)
+    }
+
     fn holds_in_both(&self, holds: impl Fn(&Access) -> bool) -> bool {
         holds(self.view.get().access()) && holds(&self.applied.get().state.access)
     }

@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use understudy_api::v1::ArchiveErrorKind;
 use understudy_engine::Engine;
+use understudy_rules::access::Access;
 use understudy_rules::retention::archive::{ArchiveDuty, ArchiveProgress, WalRange};
 use understudy_rules::state::HistoryEntry;
 use understudy_types::data_dir::ARCHIVED;
@@ -39,11 +40,12 @@ use understudy_wal::RealFiles;
 use understudy_wal::small_file::{self, FileState};
 
 pub use self::former::FormerArchive;
-use self::location::Archive;
+use self::location::{Archive, run_for_users};
 pub use self::location::{ArchiveLocation, COMMAND_LOCATION};
 pub(crate) use self::segment::{BadSegment, Segment, check_records};
 pub use self::status::ArchiveStatus;
 use self::status::{clear_error, report_hang};
+use crate::command_users::UsersQueue;
 use crate::own_history::{CheckedHistory, OwnHistory};
 use crate::problem::Problem;
 use crate::repository::history_file_name;
@@ -110,6 +112,8 @@ pub struct ArchivePlan {
     pub history: Arc<Vec<HistoryEntry>>,
     /// This process has opened the latest timeline.
     pub is_primary: bool,
+    /// The users for `archive_command`. `None` if it gets none; a repository gets them from a separate task.
+    pub access: Option<Arc<Access>>,
 }
 
 impl ArchivePlan {
@@ -133,6 +137,7 @@ pub struct Archiver {
     status: watch::Sender<ArchiveStatus>,
     /// The last timeline whose history is in the archive.
     history_of: TimelineId,
+    users: UsersQueue,
     /// The name of the file that the current step is to store; empty if there is none.
     due: String,
     checked: CheckedHistory,
@@ -158,6 +163,7 @@ impl Archiver {
             orders,
             status,
             history_of,
+            users: UsersQueue::default(),
             due: String::new(),
             checked,
             checked_at,
@@ -211,6 +217,7 @@ impl Archiver {
     async fn archive_to(&mut self, location: &ArchiveLocation, open: impl Fn() -> Result<Archive, Problem>) {
         let progress = self.load_progress().await.filter(|progress| progress.archive == location.id());
         (self.history_of, self.checked) = (TimelineId::NONE, CheckedHistory::default());
+        self.users = UsersQueue::default();
         let error_kind = match (location.is_command(), self.runs_commands) {
             (false, _) => ArchiveErrorKind::Repository,
             (true, true) => ArchiveErrorKind::Command,
@@ -262,7 +269,7 @@ impl Archiver {
         }
     }
 
-    /// Archives at most one segment. Returns false if there is nothing to do now.
+    /// Archives at most one file. Returns false if there is nothing to do now.
     async fn step(&mut self, id: u64, archive: &Archive, order: &ArchiveOrder) -> Result<bool, Problem> {
         let (Some(source), plan) = (&order.source, &order.plan) else { return Ok(false) };
         let (history, size) = (plan.timelines(), source.segment_size);
@@ -293,6 +300,11 @@ impl Archiver {
                 let end = next.advance(size.get());
                 let is_complete = end <= until.min(source.complete());
                 let lacks_history = self.history_of < history.latest() && until == Lsn::MAX;
+                // The users come before the segments, so that no commit is restored with older users than it had.
+                if until == Lsn::MAX && !lacks_history && self.put_users(archive, plan).await? {
+                    return Ok(true);
+                }
+
                 let has_failed = self.status.with(|status| status.error.is_some());
                 let is_idle = !is_complete && !lacks_history && !has_failed;
                 if is_idle && self.checked_at.elapsed() < CHECK_INTERVAL {
@@ -310,13 +322,14 @@ impl Archiver {
                 }
 
                 let due_segment = if is_complete { segment.name.clone() } else { String::new() };
-                self.due = if lacks_history { history_file_name(history.latest()) } else { due_segment.clone() };
+                self.due = if lacks_history { history_file_name(history.latest()) } else { due_segment };
                 archive.check().await?;
                 archive.check_history(own_history, &mut self.checked).await?;
                 self.checked_at = Instant::now();
                 if lacks_history {
                     archive.put_history(&plan.history, &self.data_dir).await?;
-                    (self.history_of, self.due) = (history.latest(), due_segment);
+                    self.history_of = history.latest();
+                    return Ok(true);
                 }
                 if !is_complete {
                     self.status.send_if_modified(clear_error);
@@ -356,6 +369,17 @@ impl Archiver {
             // Otherwise the plan was made for an earlier state, and the next one follows soon.
             (ArchiveDuty::Begin | ArchiveDuty::Until(_) | ArchiveDuty::Skip(_), _) => Ok(false),
         }
+    }
+
+    /// Passes one file about the users to a command. Returns false if none is due.
+    async fn put_users(&mut self, archive: &Archive, plan: &ArchivePlan) -> Result<bool, Problem> {
+        let (Archive::Command(command), Some(access)) = (archive, &plan.access) else { return Ok(false) };
+        let Some(file) = self.users.next(self.history_of, access) else { return Ok(false) };
+
+        self.due.clone_from(&file.name);
+        run_for_users(command, file, &self.data_dir).await?;
+        self.users.advance();
+        Ok(true)
     }
 
     fn record_success(&self, name: &str, last_record_us: i64) {

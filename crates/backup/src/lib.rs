@@ -24,6 +24,7 @@
 pub mod archive;
 pub mod base_backup;
 pub mod checkpoint;
+mod command_users;
 pub mod follow;
 pub mod lock;
 pub mod new_cluster;

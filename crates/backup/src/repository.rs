@@ -34,6 +34,7 @@ pub mod holds;
 pub mod lifecycle;
 pub mod line;
 pub mod lineage;
+pub mod liveness;
 mod manifest;
 mod names;
 mod objects;
@@ -47,7 +48,8 @@ use bytes::Bytes;
 use understudy_rules::state::ClusterState;
 use understudy_types::{FileError, NodeName, SegmentSize, SystemId, TimelineId, run_blocking};
 
-pub use self::access::without_key;
+pub(crate) use self::access::parse_access;
+pub use self::access::{access_text, placeholder, without_key};
 pub use self::error::RepositoryError;
 pub use self::history::{Conflict, history_text};
 pub(crate) use self::history::{history_file_name, latest_of};

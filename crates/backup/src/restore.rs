@@ -270,7 +270,8 @@ async fn run(
     progress: &watch::Sender<RestoreProgress>,
 ) -> Result<RestoreReport, RestoreError> {
     let (mut plan, mut answers) = start.collect_and_plan(data_dir, progress).await?;
-    let access = users::newest_for(&plan.repository, &plan.backups).await?;
+    let stored = users::newest_for(&plan.repository, &plan.backups).await?;
+    let access = users::newest_of(answers.users.clone().into_iter().chain([stored]));
     let _lock = held.map_or_else(|| lock(data_dir), Ok)?;
     let Start { request, interrupted, paused, regained, .. } = start;
     let mut journal =
@@ -324,7 +325,7 @@ pub async fn dry_run(request: &Request, data_dir: Option<&Path>) -> Result<Resto
 async fn foresee(start: &Start, data_dir: Option<&Path>) -> Result<RestoreReport, RestoreError> {
     let mut plan = start.plan().await?;
     let access = users::newest_for(&plan.repository, &plan.backups).await?;
-    let of_users = users::warnings(&plan.repository, &plan.backups, &access).await?;
+    let of_users = users::warnings(&plan.repository, &plan.backups, &access, false).await?;
     if !data_dir.is_some_and(is_fetched) {
         find_whole(&mut plan, &start.request).await.map_err(|error| plan.explain(error))?;
     }

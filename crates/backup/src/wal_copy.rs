@@ -3,9 +3,10 @@
 //! ```text
 //! URL/<system id>/received/    the newest part, a log like that of a node
 //! URL/<system id>/wal/         all complete segments, as the archiver stores them
+//! URL/<system id>/access/      the newest users, or their placeholder
 //! ```
 //!
-//! A restore from this directory reads both. A node sends only WAL that no failover can take back, so the copy never has
+//! A restore from this directory reads all of them. A node sends only WAL that no failover can take back, so the copy never has
 //! to be truncated, except in `sync_mode=async`.
 
 mod receive;

@@ -40,6 +40,8 @@ pub const ARCHIVED: &str = "archived";
 pub const ARCHIVED_HISTORY: &str = "archived.history";
 /// The timeline whose history `archive_command` has not stored yet.
 pub const ARCHIVED_PENDING: &str = "archived.pending";
+/// A file about the users, while `archive_command` copies it.
+pub const ARCHIVED_USERS: &str = "archived.users";
 /// The repository that `archive_url` named before, while it needs WAL.
 pub const ARCHIVE_MOVE: &str = "archive-move";
 

@@ -29,6 +29,8 @@ pub enum Feature {
     SyncSpare,
     /// The liveness note in a repository changes its name regularly.
     RotatedLivenessNotes,
+    /// `archive_command` also stores the users.
+    ArchivedUsers,
 }
 
 /// Some member may not be able to read a new format yet.
@@ -109,7 +111,7 @@ impl Feature {
     pub const fn since(self) -> ClusterVersion {
         match self {
             Self::Changes => ClusterVersion::OLDEST,
-            Self::SyncSpare | Self::RotatedLivenessNotes => ClusterVersion(14),
+            Self::SyncSpare | Self::RotatedLivenessNotes | Self::ArchivedUsers => ClusterVersion(14),
         }
     }
 }
@@ -134,6 +136,7 @@ impl fmt::Display for Feature {
             Self::Changes => "a change of the cluster",
             Self::SyncSpare => "a synchronous spare",
             Self::RotatedLivenessNotes => "the rotation of liveness notes",
+            Self::ArchivedUsers => "the archiving of users with a command",
         })
     }
 }

@@ -91,6 +91,7 @@ async fn a_standby_follows_an_archive_command_over_timelines_and_is_promoted() -
     elsewhere.kill9("s")?;
     open_next_timeline(&mut cluster).await?;
     fill(&cluster, "three", 1).await?;
+    at(&cluster, &["user", "add", "ann", "--no-password"]).await?;
     archive_all(&cluster).await?;
     elsewhere.start_node("s")?;
     understudy(&["--endpoints", &endpoint, "--timeout", "60s", "promote", "--replace"]).await?;
@@ -98,6 +99,7 @@ async fn a_standby_follows_an_archive_command_over_timelines_and_is_promoted() -
     for key in ["fill-one-0", "fill-two-3", "fill-three-0"] {
         ensure!(promoted.get(key.as_bytes(), v1::Consistency::Linearizable).await?.value.is_some(), "{key} is lost");
     }
+    ensure!(understudy(&["--endpoints", &endpoint, "user", "list"]).await?.contains("ann"), "the users are outdated");
     promoted.commit(put_request(random_request_id(), b"new", b"value")).await?;
     elsewhere.finish().await?;
     cluster.finish().await

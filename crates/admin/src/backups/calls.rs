@@ -1,6 +1,8 @@
 //! The calls that make, copy, list, verify and remove backups.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
@@ -15,15 +17,17 @@ use understudy_backup::base_backup::scrub::{check_before_backup, check_before_ex
 use understudy_backup::base_backup::transfer::send_backup;
 use understudy_backup::base_backup::verify::{VerifyReport, verify};
 use understudy_backup::checkpoint::DataSource;
+use understudy_backup::repository::placeholder;
 use understudy_backup::seed::manifest::Digest;
 use understudy_backup::wal_copy::{begin, send_wal};
+use understudy_member::agent::upstream::BackupDestination;
 use understudy_rules::access::{Caller, Need};
 use understudy_types::text::shown;
 use understudy_types::{Lsn, Position, WatchExt};
 
 use super::list::exposed;
 use super::stall::report_stall;
-use super::wire::{beginning_to_wire, copy_refusal, piece_to_wire, records_to_wire, refusal};
+use super::wire::{beginning_to_wire, copy_refusal, piece_to_wire, records_to_wire, refusal, users_to_wire};
 use super::{
     Backups, Messages, archives, archives_with_ends, backup_info, backup_list, backup_progress, expired_backups,
     expiry_rule,
@@ -43,11 +47,30 @@ where
     M: Send + 'static,
     F: Future<Output = Result<Option<M>, Status>> + Send + 'static,
 {
+    respond_with_notice(permit, details, || None, work)
+}
+
+/// Like [`respond`]. A caller who loses the right gets the result of `notice` before the refusal.
+fn respond_with_notice<M, F>(
+    permit: Permit,
+    details: String,
+    notice: impl FnOnce() -> Option<M> + Send + 'static,
+    work: impl FnOnce(Messages<M>) -> F,
+) -> Stream<M>
+where
+    M: Send + 'static,
+    F: Future<Output = Result<Option<M>, Status>> + Send + 'static,
+{
     let (messages, stream) = mpsc::channel(MESSAGES_MAX);
     let running = Box::pin(work(messages.clone()));
     tokio::spawn(async move {
-        let outcome = permit.while_valid(running).await.unwrap_or_else(|denied| Err(denied.into()));
-        if let Some(last) = permit.audited_status(details, outcome).transpose()
+        let outcome = permit.while_valid(running).await;
+        let notice = outcome.is_err().then(notice).flatten();
+        let outcome = permit.audited_status(details, outcome.unwrap_or_else(|denied| Err(denied.into())));
+        if let Some(notice) = notice {
+            drop(messages.send(Ok(notice)).await);
+        }
+        if let Some(last) = outcome.transpose()
             && messages.send(last).await.is_err()
         {
             tracing::debug!("the client has disconnected before the end of its request");
@@ -72,7 +95,8 @@ impl Backups {
         let message = |event| v1::CreateBackupResponse { event: Some(event) };
         Ok(respond(permit, shown(&label), move |messages| async move {
             let _slot = slot;
-            let (engine, progress) = (source.engine.clone(), service.upstream.track_backup());
+            let (engine, progress) =
+                (source.engine.clone(), service.upstream.track_backup(BackupDestination::Repository));
             let throttle = Throttle::new(rate_limit);
             let work = async {
                 // If the id is taken, the repository gives the backup the next free one.
@@ -117,7 +141,7 @@ impl Backups {
         let service = self.clone();
         Ok(respond(permit, shown(&label), move |messages| async move {
             let _slot = slot;
-            let (engine, progress) = (source.engine.clone(), service.upstream.track_backup());
+            let (engine, progress) = (source.engine.clone(), service.upstream.track_backup(BackupDestination::Client));
             let throttle = Throttle::new(rate_limit);
             let work = async {
                 let mut prepared = service.prepare(source, &label, service.next_start().await).await?;
@@ -144,18 +168,25 @@ impl Backups {
         let history = self.authorizer.view.get().cluster.history.clone();
         let beginning = begin(engine.wal(), from, needed, &history).await.map_err(copy_refusal)?;
         let service = self.clone();
-        Ok(respond(permit, format!("from {}", beginning.from), move |messages| async move {
+        let caller = caller.clone();
+        // Otherwise the copy would keep the users from before the change that has shut its receiver out.
+        let authorizer = self.authorizer.clone();
+        let notice = move || Some(users_to_wire(&placeholder(&authorizer.newest_access())));
+        Ok(respond_with_notice(permit, format!("from {}", beginning.from), notice, move |messages| async move {
             let _slot = slot;
             let (mut shutdown_requested, mut space) = (engine.shutdown_requested(), service.space.clone());
             if messages.send(Ok(beginning_to_wire(&beginning))).await.is_err() {
                 return Ok(None);
             }
+            let revision = service.send_users(&caller, &messages).await;
             let sending = async {
                 // It keeps the store open only until the engine must be closed.
                 let engine = engine;
                 send_wal(&engine, &beginning, hold, &messages, records_to_wire).await
             };
             tokio::select! {
+                biased;
+                never = service.send_later_users(revision, &caller, &messages) => match never {},
                 sent = sending => sent.map(|()| None).map_err(copy_refusal),
                 () = messages.closed() => Ok(None),
                 () = service.drain.cancelled() => Err(RpcError::not_ready("the request", "it stops").into()),
@@ -166,6 +197,32 @@ impl Backups {
                 }
             }
         }))
+    }
+
+    /// Sends the users as far as `caller` may see them, and returns their revision.
+    async fn send_users(&self, caller: &Caller, messages: &Messages<v1::ReceiveWalResponse>) -> u64 {
+        let access = self.authorizer.view.with(|view| Arc::clone(&view.cluster.access));
+        if !access.is_unused() {
+            let shows_hashes = self.authorizer.shows_hashes(caller);
+            let message = if shows_hashes { users_to_wire(&access) } else { users_to_wire(&placeholder(&access)) };
+            // The call notices a client that has disconnected.
+            drop(messages.send(Ok(message)).await);
+        }
+        access.revision
+    }
+
+    /// Sends each change of the users after `revision`.
+    async fn send_later_users(
+        &self,
+        mut revision: u64,
+        caller: &Caller,
+        messages: &Messages<v1::ReceiveWalResponse>,
+    ) -> Infallible {
+        let mut views = self.authorizer.view.clone();
+        while views.wait_for(|view| view.cluster.access.revision > revision).await.is_ok() {
+            revision = self.send_users(caller, messages).await;
+        }
+        std::future::pending().await
     }
 
     pub async fn list_backups(

@@ -1,8 +1,9 @@
 use bytes::Bytes;
 use understudy_api::convert::timestamp_from_micros;
 use understudy_api::v1;
+use understudy_backup::repository::{access_text, placeholder};
 use understudy_engine::{Action, EngineConfig, Write};
-use understudy_rules::access::Caller;
+use understudy_rules::access::{Access, Caller};
 use understudy_rules::settings::Settings;
 use understudy_rules::state::{ClusterState, HistoryEntry, Member, MemberKind, Tags};
 use understudy_store::{RocksConfig, RocksStore};
@@ -80,6 +81,15 @@ async fn last_of<M>(mut stream: Stream<M>) -> Result<M, Status> {
     last.expect("a message")
 }
 
+async fn next_users(stream: &mut Stream<v1::ReceiveWalResponse>) -> Bytes {
+    loop {
+        let message = stream.recv().await.expect("a message").expect("no refusal yet");
+        if let Some(v1::receive_wal_response::Event::Users(users)) = message.event {
+            return users;
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_has_the_start_time_of_the_request_and_an_id_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
@@ -95,14 +105,21 @@ async fn a_backup_has_the_start_time_of_the_request_and_an_id_of_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_of_the_wal_ends_and_frees_its_slot_when_the_caller_loses_the_right() {
+async fn a_copy_of_the_wal_learns_of_new_users_and_ends_and_frees_its_slot_when_the_caller_loses_the_right() {
     let dir = tempfile::tempdir().unwrap();
     let (service, _space, views) = service(dir.path()).await;
     let mut stream = service.receive_wal(&stranger(), v1::ReceiveWalRequest::default()).await.unwrap();
     stream.recv().await.expect("the beginning").unwrap();
     assert!(service.slots.take().is_err());
 
-    views.send_modify(|view| Arc::make_mut(view).cluster = Arc::new(with_access_control(&view.cluster)));
+    let mut state = ClusterState::clone(&views.get().cluster);
+    state.access = Arc::new(Access { revision: 1, removed_users: vec!["bob".parse().unwrap()], ..Access::default() });
+    views.send_modify(|view| Arc::make_mut(view).cluster = Arc::new(state.clone()));
+    assert_eq!(next_users(&mut stream).await, access_text(&placeholder(&state.access)));
+
+    state.access = Arc::new(Access { revision: 2, ..Access::clone(&with_access_control(&state).access) });
+    views.send_modify(|view| Arc::make_mut(view).cluster = Arc::new(state.clone()));
+    assert_eq!(next_users(&mut stream).await, access_text(&state.access));
     assert_eq!(last_of(stream).await.unwrap_err().code(), tonic::Code::Unauthenticated);
     assert!(service.slots.take().is_ok());
     let again = service.fetch_backup(&stranger(), v1::FetchBackupRequest::default());

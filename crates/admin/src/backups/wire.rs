@@ -9,8 +9,9 @@ use understudy_backup::base_backup::BackupError;
 use understudy_backup::base_backup::create::TransferProgress;
 use understudy_backup::base_backup::expire::{ExpiryReport, ExpiryRule};
 use understudy_backup::base_backup::transfer::Piece;
-use understudy_backup::repository::{BackupManifest, history_text};
+use understudy_backup::repository::{BackupManifest, access_text, history_text};
 use understudy_backup::wal_copy::{StreamHeader, WalCopyError};
+use understudy_rules::access::Access;
 use understudy_wal::{Chunk, WalError};
 
 pub fn expiry_rule(request: v1::ExpireBackupsRequest) -> ExpiryRule {
@@ -79,6 +80,10 @@ pub fn beginning_to_wire(beginning: &StreamHeader) -> v1::ReceiveWalResponse {
 pub fn records_to_wire(chunk: Chunk) -> v1::ReceiveWalResponse {
     let records = v1::WalRecords { start_lsn: chunk.start.get(), records: chunk.bytes };
     v1::ReceiveWalResponse { event: Some(v1::receive_wal_response::Event::Records(records)) }
+}
+
+pub fn users_to_wire(access: &Access) -> v1::ReceiveWalResponse {
+    v1::ReceiveWalResponse { event: Some(v1::receive_wal_response::Event::Users(access_text(access).into())) }
 }
 
 pub fn backup_progress(progress: &TransferProgress) -> v1::BackupProgress {

@@ -3,14 +3,16 @@
 use std::fmt;
 use std::path::Path;
 
+use tokio::io::AsyncWriteExt;
 use understudy_rules::settings::ArchiveMode;
 use understudy_rules::state::{ClusterState, HistoryEntry};
-use understudy_types::data_dir::{ARCHIVED_HISTORY, ARCHIVED_PENDING};
+use understudy_types::data_dir::{ARCHIVED_HISTORY, ARCHIVED_PENDING, ARCHIVED_USERS};
 use understudy_types::{NodeName, Position, SegmentSize, SystemId, TimelineHistory, run_blocking};
 use understudy_wal::segment::{parse_segment_file_name, segment_file_name, segment_file_name_at};
 use understudy_wal::{RealFiles, replace_file};
 
 use super::segment::Segment;
+use crate::command_users::UsersFile;
 use crate::own_history::{CheckedHistory, OwnHistory};
 use crate::problem::Problem;
 use crate::repository::{Encryption, Repository, RepositoryError, history_file_name, history_text, latest_of};
@@ -213,6 +215,23 @@ async fn run_for_history(command: &str, history: &[HistoryEntry], data_dir: &Pat
     run(command, &file, &history_file_name(timeline)).await?;
     let removed = tokio::fs::remove_file(&pending).await;
     removed.map_err(|error| format!("cannot remove {}: {error}", pending.display()))
+}
+
+pub(super) async fn run_for_users(command: &str, file: &UsersFile, data_dir: &Path) -> Result<(), String> {
+    let path = data_dir.join(ARCHIVED_USERS);
+    let writing = async {
+        // A command such as `cp` gives its copy the same mode. One that has made a link must keep its content.
+        drop(tokio::fs::remove_file(&path).await);
+        let mode = if file.is_secret { 0o600 } else { 0o666 };
+        let mut created = tokio::fs::File::options().write(true).create_new(true).mode(mode).open(&path).await?;
+        created.write_all(file.content.as_bytes()).await?;
+        created.flush().await
+    };
+    writing.await.map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+
+    let stored = run(command, &path, &file.name).await;
+    drop(tokio::fs::remove_file(&path).await);
+    stored
 }
 
 /// Runs `archive_command` for one file.

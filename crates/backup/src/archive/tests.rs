@@ -71,6 +71,7 @@ impl Node {
             oldest: SIZE.log_start(),
             history: Arc::new(promotions()),
             is_primary: true,
+            access: Some(Arc::new(Access { revision: 1, ..Access::default() })),
         };
         engine.open_primary(&plan.timelines(), SIZE.log_start()).expect("opened");
         engine.set_confirmed_until(Some(SystemClock.boot_time() + TIMEOUT * 10));
@@ -276,6 +277,8 @@ async fn a_command_archives_until_it_succeeds() {
     let copied = |name: &str| std::fs::read(Path::new(&target).join(name)).expect("copied");
     assert!(copied(FIRST) == node.wal_file(FIRST));
     assert!(!copied("00000001.history").is_empty());
+    let users = std::fs::metadata(target.join("00000001.00000000000000000001.users")).expect("copied");
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&users) & 0o777, 0o600);
     // Another setting takes effect at once.
     let elsewhere = with_url(&format!("file://{}", archive.path().display()));
     node.orders

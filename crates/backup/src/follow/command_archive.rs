@@ -2,23 +2,26 @@
 //!
 //! Unlike a restore, a standby stores nothing in the repository: it replays each segment as the command delivers it.
 //!
-//! A command cannot list its archive. Each round therefore asks for three files: the known history, which tells a lost mount
-//! from the end of the archive, the next history, and the next segment. From time to time, a round also searches further ahead,
-//! for a timeline after one that was skipped, and for segments after a hole.
+//! A command cannot list its archive. Each round therefore asks for the markers of newer users, and for three files: the known
+//! history, which tells a lost mount from the end of the archive, the next history, and the next segment. From time to time, a
+//! round also searches further ahead, for a timeline after one that was skipped, and for segments after a hole.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use understudy_engine::Engine;
+use understudy_rules::access::Access;
 use understudy_rules::state::HistoryEntry;
 use understudy_types::{SegmentNo, TimelineId, WatchExt};
-use understudy_wal::segment::segment_file_name_at;
+use understudy_wal::segment::{segment_file_name, segment_file_name_at};
 
+use crate::command_users::{self, ArchivedUsers};
+use crate::new_cluster::NewCluster;
 use crate::reading::ArchiveError;
 use crate::reading::archive::Archive;
 use crate::reading::command::{RestoreCommand, segments_after};
-use crate::repository::history_file_name;
+use crate::repository::{history_file_name, latest_of};
 use crate::restore::error::RestoreError;
 use crate::restore::replay::{apply_all, replay_chunk};
 
@@ -61,7 +64,7 @@ pub struct CommandArchive {
 }
 
 impl CommandArchive {
-    /// `absent_codes` are the exit codes, besides 1, with which the command says that the archive lacks a file.
+    /// `absent_codes` are the exit codes that mean that the archive lacks a file, whatever the message is.
     pub fn new(command: &str, absent_codes: &[u8], data_dir: &Path) -> Self {
         Self {
             command: command.to_owned(),
@@ -89,6 +92,25 @@ impl CommandArchive {
     fn command(&self, engine: &Engine, file_mib: u64) -> RestoreCommand<'_> {
         let time_max = self.time_limit + TIME_PER_MIB * u32::try_from(file_mib).expect("a segment has at most 1 GiB");
         RestoreCommand::new(&self.command, &self.absent_codes, &self.data_dir, oldest_needed(engine), Some(time_max))
+    }
+
+    /// Later users than those of `data`, if the archive has any.
+    pub(super) async fn newer_users(&self, data: &NewCluster) -> Result<Option<Access>, ArchiveError> {
+        let size = data.segment_size;
+        let oldest = segment_file_name(data.end.timeline, size.segment_of(data.end.lsn), size);
+        let command =
+            RestoreCommand::new(&self.command, &self.absent_codes, &self.data_dir, oldest, Some(self.time_limit));
+        let latest = latest_of(&data.history);
+        match command_users::fetch(&command, latest, &data.access).await? {
+            ArchivedUsers::Newer(access) => Ok(Some(access)),
+            // Without the history, the whole archive is away, and the replay reports that.
+            ArchivedUsers::Unknown(error)
+                if command_users::are_expected(data) && command.run(&history_file_name(latest)).await?.is_ok() =>
+            {
+                Err(error)
+            }
+            ArchivedUsers::Unchanged | ArchivedUsers::Unknown(_) => Ok(None),
+        }
     }
 
     /// Begins a round. Returns the history of the latest archived timeline from `known` on; empty if there is none.

@@ -136,7 +136,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// From now on, the WAL and the timelines come from a restore command. The users still come from the repository.
+    /// From now on, the WAL and the timelines come from a restore command. The users come from both.
     pub fn take_wal_from(&mut self, command: CommandArchive) {
         self.command = Some(command);
     }
@@ -198,9 +198,23 @@ impl Recovery {
         self.rivals.found.clone()
     }
 
+    /// Takes newer users from the repository, and from the restore command.
+    pub async fn update_access(&mut self) -> Result<(), RestoreError> {
+        let of_repository = self.take_stored_users().await;
+        self.take_users_of_command().await.and(of_repository)
+    }
+
+    async fn take_users_of_command(&mut self) -> Result<(), RestoreError> {
+        let Some(command) = &self.command else { return Ok(()) };
+        let newer = command.newer_users(&self.journal.data).await?;
+        let Some(access) = newer.filter(|access| *access != self.journal.data.access) else { return Ok(()) };
+        self.journal.data.access = access;
+        write_journal(&self.data_dir, &self.journal)
+    }
+
     /// Takes newer users from the repository, and locks the data if a backup had users that the repository lacks. After an error the
     /// known users stay; but data that was open is locked if users that cannot be read may have protected it.
-    pub async fn update_access(&mut self) -> Result<(), RestoreError> {
+    async fn take_stored_users(&mut self) -> Result<(), RestoreError> {
         let (repository, known, mut needed) = (self.repository()?, &self.journal.data.access, None);
         let is_due = self.manifests_read_at.is_none_or(|at| at.elapsed() >= MANIFESTS_INTERVAL);
         let newer = async {
@@ -289,7 +303,7 @@ impl Recovery {
     }
 
     /// Reads from the archive which timelines the old cluster has opened. Must precede [`Recovery::replay`], and the new
-    /// history must be published in between, because reads need it.
+    /// history and the users must be published in between, because reads need them.
     pub async fn update_history(&mut self, engine: &Engine) -> Result<(), FollowError> {
         let latest = latest_of(&self.journal.data.history);
         let (archived, url) = match &mut self.command {
@@ -306,7 +320,9 @@ impl Recovery {
         }
         self.timelines(&archived)?;
         self.journal.data.history = archived;
-        Ok(write_journal(&self.data_dir, &self.journal)?)
+        write_journal(&self.data_dir, &self.journal)?;
+        // A command has the users of each timeline under other names.
+        Ok(self.take_users_of_command().await?)
     }
 
     async fn stored_history(&mut self, known: TimelineId) -> Result<Vec<HistoryEntry>, FollowError> {

@@ -2,6 +2,8 @@
 //!
 //! Only the newest copy is kept and used, so that a restore to an earlier moment does not revive a revoked user. It has the password
 //! hashes, but not the key that signs tokens. It is sealed like a manifest.
+//!
+//! A client that may not see the hashes stores a [`placeholder`] instead, so that no restore takes older users for the newest.
 
 use serde::{Deserialize, Serialize};
 use understudy_rules::access::Access;
@@ -22,6 +24,26 @@ struct Stored {
 /// The users as they may leave their cluster.
 pub fn without_key(access: &Access) -> Access {
     Access { token_key: None, ..access.clone() }
+}
+
+/// What everybody may know of `access`. Data that is restored with it admits nobody, unless access control was off.
+pub fn placeholder(access: &Access) -> Access {
+    Access { revision: access.revision, enabled: access.enabled, ..Access::default() }
+}
+
+fn is_placeholder(access: &Access) -> bool {
+    *access == placeholder(access)
+}
+
+/// The content of a file with these users.
+pub fn access_text(access: &Access) -> String {
+    seal(&Stored { format_version: FORMAT_VERSION, access: without_key(access) })
+}
+
+/// The error says what is wrong with `text`.
+pub(crate) fn parse_access(text: &[u8]) -> Result<Access, String> {
+    let Stored { access, .. } = unseal(text, FORMAT_VERSION)?;
+    Ok(without_key(&access))
 }
 
 impl Repository {
@@ -47,11 +69,11 @@ impl Repository {
             read => read?,
         };
         let Some(stored) = stored else { return Ok(None) };
-        let Stored { access, .. } = unseal(&stored, FORMAT_VERSION).map_err(damaged)?;
+        let access = parse_access(&stored).map_err(damaged)?;
         if access.revision != revision {
             return Err(damaged(format!("it has revision {}", access.revision)));
         }
-        Ok(Some(without_key(&access)))
+        Ok(Some(access))
     }
 
     /// The newest users, if their revision is at least `revision_min`. An older copy never stands in for a damaged one.
@@ -72,7 +94,8 @@ impl Repository {
         vanished.map_or(Ok(None), |revision| Err(missing(revision)))
     }
 
-    /// Stores the users unless the repository has newer ones, replaces a damaged copy of them, and removes older copies.
+    /// Stores the users unless the repository has newer ones, replaces a damaged copy or a placeholder of them, and removes
+    /// older copies.
     pub async fn put_access(&self, access: &Access) -> Result<(), RepositoryError> {
         if access.is_unused() {
             return Ok(());
@@ -83,10 +106,13 @@ impl Repository {
         }
         let (path, access) = (self.access_path(revision), without_key(access));
         let is_stored = match self.read_access(revision).await {
-            Ok(Some(found)) if found != access => {
-                return Err(RepositoryError::Different { object: self.store.url_of(&path) });
+            Ok(Some(found)) if found == access || access == placeholder(&found) => true,
+            Ok(Some(found)) if is_placeholder(&found) => {
+                self.store.remove(&path).await?;
+                false
             }
-            Ok(found) => found.is_some(),
+            Ok(Some(_)) => return Err(RepositoryError::Different { object: self.store.url_of(&path) }),
+            Ok(None) => false,
             Err(RepositoryError::DamagedAccess { .. }) => {
                 self.store.prove_key().await?;
                 self.store.remove(&path).await?;
@@ -95,8 +121,7 @@ impl Repository {
             Err(error) => return Err(error),
         };
         if !is_stored {
-            let text = seal(&Stored { format_version: FORMAT_VERSION, access });
-            self.store.create_private(&path, text.into()).await?;
+            self.store.create_private(&path, access_text(&access).into()).await?;
         }
         for older in revisions.into_iter().filter(|older| *older < revision) {
             self.store.remove(&self.access_path(older)).await?;

@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::path::Path;
 
+use understudy_rules::access::Access;
 use understudy_rules::replacement::Intent;
 use understudy_types::FileError;
 use understudy_types::Lsn;
@@ -14,8 +15,9 @@ use understudy_wal::files::{Files, RealFiles};
 use understudy_wal::placement::remove_tree;
 use understudy_wal::segment::segment_file_name_at;
 
-use super::Request;
 use super::error::RestoreError;
+use super::{Request, users};
+use crate::command_users::{self, ArchivedUsers};
 use crate::reading::command::{AbsentSegments, RestoreCommand};
 use crate::reading::{ArchiveError, Index};
 use crate::repository::{Repository, history_file_name};
@@ -26,6 +28,8 @@ pub(crate) struct Answers {
     pub absent: AbsentSegments,
     /// It has delivered a timeline history, so its archive is away when it denies that file.
     has_history: bool,
+    /// The newest users in its archive; `None` if the archive says nothing about users.
+    pub users: Option<Access>,
 }
 
 /// The command, after the timeline histories that it has are stored.
@@ -86,8 +90,30 @@ async fn store_histories<'a>(
     Ok(Asked { command, index, missing })
 }
 
-/// Stores the timelines that the restore command of `request` has now, and its WAL from `end` on, if that is given. Does nothing
-/// without a command.
+/// Updates `known` from the archive of the command. This precedes the WAL, and the users stay wherever the WAL stays, because a
+/// later restore may have no command.
+async fn fetch_users(
+    repository: &Repository,
+    request: &Request,
+    asked: &Asked<'_>,
+    known: &mut Option<Access>,
+) -> Result<(), RestoreError> {
+    let before = known.clone().unwrap_or_default();
+    match command_users::fetch(&asked.command, asked.index.wal().latest(), &before).await? {
+        ArchivedUsers::Newer(access) => {
+            if request.intent != Some(Intent::Copy) && !users::is_locked(&access) {
+                repository.put_access(&access).await?;
+            }
+            *known = Some(access);
+        }
+        ArchivedUsers::Unchanged => *known = Some(before),
+        ArchivedUsers::Unknown(_) => {}
+    }
+    Ok(())
+}
+
+/// Stores the timelines and the users that the restore command of `request` has now, and its WAL from `end` on, if that is given.
+/// Does nothing without a command.
 pub(crate) async fn fetch_later(
     repository: &Repository,
     request: &Request,
@@ -96,7 +122,9 @@ pub(crate) async fn fetch_later(
     answers: &mut Answers,
 ) -> Result<(), RestoreError> {
     let Some(command) = &request.restore_command else { return Ok(()) };
-    let Asked { command, index, missing } = store_histories(repository, request, command, data_dir).await?;
+    let asked = store_histories(repository, request, command, data_dir).await?;
+    fetch_users(repository, request, &asked, &mut answers.users).await?;
+    let Asked { command, index, missing } = asked;
     missing.filter(|_| answers.has_history).map_or(Ok(()), Err)?;
     let Some(end) = end else { return Ok(()) };
 
@@ -116,7 +144,10 @@ pub(crate) async fn fetch_wal(
     continued: Option<Lsn>,
     on_progress: impl Fn(u64),
 ) -> Result<(Answers, Option<RestoreError>), RestoreError> {
-    let Asked { command, index, missing } = store_histories(repository, request, command, data_dir).await?;
+    let asked = store_histories(repository, request, command, data_dir).await?;
+    let mut users = None;
+    fetch_users(repository, request, &asked, &mut users).await?;
+    let Asked { command, index, missing } = asked;
     let has_history = missing.is_none();
 
     let (mut parts, archive) = index.needed_wal(request).await?;
@@ -138,5 +169,5 @@ pub(crate) async fn fetch_wal(
     }
     // Otherwise a command that never works would look like an archive without WAL.
     missing.filter(|_| found == 0 && damage.is_none()).map_or(Ok(()), Err)?;
-    Ok((Answers { absent: command.into_absent(), has_history }, damage))
+    Ok((Answers { absent: command.into_absent(), has_history, users }, damage))
 }

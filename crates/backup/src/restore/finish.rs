@@ -12,6 +12,7 @@ use super::collect::{Answers, fetch_later};
 use super::journal::{Journal, Stage, remove_journal, write_journal};
 use super::plan::{Plan, plan};
 use super::{Leftovers, Phase, Request, RestoreError, RestoreProgress, TargetAction, recover, users};
+use crate::command_users;
 use crate::new_cluster::{self, NewCluster};
 use crate::replacement::{CaughtUp, Claim, DataError, LocalEvidence, PausedData};
 
@@ -91,11 +92,24 @@ impl ReplayedData<'_> {
     /// `earlier` are the users of the paused restore that this one continues.
     pub async fn finish(&mut self, then: TargetAction, earlier: Option<Access>) -> Result<(), RestoreError> {
         // The users may have changed since the restore began, which may have been in an earlier run.
+        if self.request.has_target()
+            && let Err(error) =
+                fetch_later(&self.plan.repository, self.request, self.data_dir, None, &mut self.answers).await
+        {
+            self.plan.warnings.push(format!("the users may have changed during the restore: {}", with_causes(&error)));
+        }
         let backups = self.plan.repository.manifests().await?.readable;
         let known = [users::newest_for(&self.plan.repository, &backups).await?, self.journal.data.access.clone()];
-        let newest = known.into_iter().chain(earlier).max_by_key(|access| (access.revision, !users::is_locked(access)));
-        self.cluster.access = newest.unwrap_or_default();
-        self.plan.warnings.extend(users::warnings(&self.plan.repository, &backups, &self.cluster.access).await?);
+        self.cluster.access = users::newest_of(known.into_iter().chain(earlier).chain(self.answers.users.clone()));
+
+        let are_from_command = self.answers.users.is_some();
+        if self.request.restore_command.is_some() && !are_from_command && command_users::are_expected(&self.cluster) {
+            self.cluster.access = users::locked(self.cluster.access.revision.saturating_add(1));
+            let why = "the restore command finds no files *.marker, so the users are unknown; keep those files in the archive";
+            self.plan.warnings.push(why.to_owned());
+        }
+        let of_users = users::warnings(&self.plan.repository, &backups, &self.cluster.access, are_from_command).await?;
+        self.plan.warnings.extend(of_users);
         self.journal.data = self.cluster.clone();
         self.cluster.access = self.journal.access();
 

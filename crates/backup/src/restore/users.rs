@@ -4,6 +4,7 @@
 //! control is on and there is no user, until somebody runs `understudy access regain`.
 
 use understudy_rules::access::Access;
+use understudy_types::Feature;
 
 use crate::repository::{BackupManifest, Repository, RepositoryError};
 
@@ -28,6 +29,11 @@ pub(crate) async fn newest_for(repository: &Repository, backups: &[BackupManifes
     Ok(stored.or(needed.map(locked)).unwrap_or_default())
 }
 
+/// The users with the highest revision. Locked ones give way to others of the same revision.
+pub(crate) fn newest_of(known: impl IntoIterator<Item = Access>) -> Access {
+    known.into_iter().max_by_key(|access| (access.revision, !is_locked(access))).unwrap_or_default()
+}
+
 /// The highest revision of the users that have protected one of `backups`.
 pub(crate) fn needed_by(backups: &[BackupManifest]) -> Option<u64> {
     backups.iter().filter_map(|backup| backup.access_revision).max()
@@ -44,14 +50,23 @@ pub(crate) async fn newer(
 }
 
 /// Says where later changes than those in `access` may be. The users of a descendant are never taken, because it may be a test
-/// copy with other admins.
+/// copy with other admins. `are_from_command` if the archive of a restore command was searched with success.
 pub(crate) async fn warnings(
     repository: &Repository,
     backups: &[BackupManifest],
     access: &Access,
+    are_from_command: bool,
 ) -> Result<Vec<String>, RepositoryError> {
     let (url, mut warnings) = (repository.url(), Vec::new());
-    if !access.users.is_empty() && backups.last().is_some_and(|backup| !backup.is_archived_in(repository)) {
+    let is_received = match repository.received_dir() {
+        Some(dir) => tokio::fs::try_exists(dir).await.unwrap_or(false),
+        None => false,
+    };
+    let gets_changes = |backup: &BackupManifest| {
+        backup.is_archived_in(repository)
+            || (is_received && backup.cluster_version.check(Feature::ArchivedUsers).is_ok())
+    };
+    if !access.users.is_empty() && !are_from_command && backups.last().is_some_and(|backup| !gets_changes(backup)) {
         warnings.push(format!(
             "{url} was not the archive_url of the cluster, so it may lack later changes of users; check them with \
              \"understudy user list\""

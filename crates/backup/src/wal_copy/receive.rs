@@ -11,7 +11,7 @@ use understudy_wal::{DecodeError, Decoder, OfflineLog, Wal, WalConfig, WalError,
 
 use super::{StreamHeader, WalCopyError};
 use crate::ownership;
-use crate::repository::Repository;
+use crate::repository::{Repository, parse_access};
 
 /// Writes a copy.
 pub struct WalReceiver {
@@ -75,6 +75,12 @@ impl WalReceiver {
         };
         self.log = Some(run_blocking(create).await?);
         Ok(())
+    }
+
+    /// Stores the users, as a node has sent them.
+    pub async fn receive_users(&self, text: &[u8]) -> Result<(), WalCopyError> {
+        let access = parse_access(text).map_err(|why| WalCopyError::Malformed(format!("its users: {why}")))?;
+        Ok(self.repository.put_access(&access).await?)
     }
 
     /// Appends whole records. They are durable when this returns.

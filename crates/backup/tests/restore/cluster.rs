@@ -23,8 +23,8 @@ use understudy_rules::state::{HistoryEntry, timeline_history};
 use understudy_store::{KeyRange, PageLimit, RocksConfig, RocksStore, checkpoint_files};
 use understudy_testkit::clock::TestClock;
 use understudy_types::{
-    DurabilityLevel, Incarnation, Lsn, NodeId, Position, RequestId, SegmentSize, SystemId, TimelineHistory, TimelineId,
-    TimelineSwitch, WatchExt, WatchReceiverExt,
+    ClusterVersion, DurabilityLevel, Incarnation, Lsn, NodeId, Position, RequestId, SegmentSize, SystemId,
+    TimelineHistory, TimelineId, TimelineSwitch, WatchExt, WatchReceiverExt,
 };
 use understudy_wal::segment::segment_file_name_at;
 use understudy_wal::{Chunk, Op, RealFiles};
@@ -57,6 +57,8 @@ pub struct Cluster {
     pub settings: Settings,
     /// Of the next backup.
     pub access_revision: Option<u64>,
+    /// The cluster version in the next backups.
+    pub version: ClusterVersion,
     pub history: Vec<HistoryEntry>,
     /// In the order in which they were made, also those that a failover has lost.
     pub made: Vec<Made>,
@@ -101,6 +103,7 @@ impl Cluster {
         let repository = Repository::open(&url_of(repository_dir.path()), SYSTEM, encryption).unwrap();
         let mut cluster = Self {
             access_revision: None,
+            version: ClusterVersion::default(),
             _hold: engine.hold_wal("a test", SIZE.log_start()),
             dir,
             repository_dir,
@@ -322,7 +325,7 @@ impl Cluster {
         let manifest = BackupManifest {
             format_version: BackupManifest::FORMAT_VERSION,
             generation: Default::default(),
-            cluster_version: Default::default(),
+            cluster_version: self.version,
             is_suspect: false,
             id: id.clone(),
             label: String::new(),

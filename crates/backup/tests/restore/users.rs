@@ -7,13 +7,15 @@ use std::path::{Path, PathBuf};
 use tokio::sync::{mpsc, watch};
 use understudy_backup::base_backup::expire::{ExpiryRule, expire};
 use understudy_backup::base_backup::verify::verify;
+use understudy_backup::follow::CommandArchive;
 use understudy_backup::follow::recovery::Recovery;
 use understudy_backup::new_cluster::{self, NewCluster};
-use understudy_backup::repository::{Repository, without_key};
+use understudy_backup::repository::{Repository, access_text, placeholder, without_key};
 use understudy_backup::restore::users::is_locked;
 use understudy_backup::restore::{Request, RestoreError, RestoreReport, Target, TargetAction, restore};
 use understudy_rules::access::{Access, Change, Secret};
-use understudy_types::{DurabilityLevel, Lsn};
+use understudy_rules::replacement::Intent;
+use understudy_types::{ClusterVersion, DurabilityLevel, Lsn};
 
 use crate::cluster::copy_of;
 use crate::cluster::{Cluster, SYSTEM};
@@ -118,6 +120,59 @@ async fn damaged_or_missing_users_never_open_the_data() {
 
     cluster.repository.put_access(&access(6, &["ann"])).await.unwrap();
     assert_eq!(names(&restore_into("repaired").await.unwrap().cluster.access), ["ann"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_placeholder_locks_the_data_until_the_users_of_its_revision_arrive() {
+    let (cluster, dir) = (cluster(None).await, tempfile::tempdir().unwrap());
+    cluster.repository.put_access(&access(1, &["bob"])).await.unwrap();
+    let newest = access(2, &["ann"]);
+    let withheld = placeholder(&newest);
+    for (step, (stored, expected)) in
+        [(&withheld, &withheld), (&newest, &newest), (&withheld, &newest)].iter().enumerate()
+    {
+        cluster.repository.put_access(stored).await.unwrap();
+        let restored = run(&cluster, TargetAction::Promote, &dir.path().join(step.to_string())).await.unwrap();
+        assert_eq!(restored.cluster.access, without_key(expected));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_command_delivers_the_newest_users_or_the_data_is_locked() {
+    let mut cluster = Cluster::start().await;
+    cluster.version = ClusterVersion::NEWEST;
+    cluster.commit("key", Some("value".to_owned()), None).await;
+    cluster.back_up().await;
+    cluster.make_safe().await;
+    cluster.archive().await;
+    let command = cluster.move_wal().await;
+    let archive =
+        |name: &str, text: &str| fs::write(cluster.moved_wal().join(format!("00000001.{name}")), text).unwrap();
+    let restored_by = async |request: Request| {
+        let dir = tempfile::tempdir().unwrap();
+        restore(&request, TargetAction::Pause, dir.path(), &watch::Sender::default()).await.unwrap().cluster.access
+    };
+    let copy = Request { restore_command: Some(command.clone()), intent: Some(Intent::Copy), ..copy_of(cluster.url()) };
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut standby = Recovery::begin_standby(&cluster.url(), None, None, dir.path()).await.unwrap();
+    standby.take_wal_from(CommandArchive::new(&command, &[], dir.path()));
+    assert!(is_locked(&restored_by(copy.clone()).await));
+    assert!(standby.update_access().await.is_err());
+
+    archive("00000000000000000000.marker", "");
+    assert!(restored_by(copy.clone()).await.is_unused());
+
+    archive("00000000000000000001.users", &access_text(&access(1, &["ann"])));
+    archive("00000000000000000001.marker", "");
+    assert_eq!(names(&restored_by(copy.clone()).await), ["ann"]);
+    assert!(!cluster.stored("access").exists(), "a copy leaves the repository as it is");
+    standby.update_access().await.unwrap();
+    assert_eq!(names(&standby.access()), ["ann"]);
+
+    // The repository keeps the fetched WAL for restores without the command.
+    restored_by(Request { intent: Some(Intent::Replace), ..copy }).await;
+    assert_eq!(names(&restored_by(copy_of(cluster.url())).await), ["ann"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

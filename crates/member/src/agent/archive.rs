@@ -19,7 +19,7 @@ use understudy_rules::retention::archive::{
 };
 use understudy_rules::settings::ArchiveMode;
 use understudy_rules::state::{ClusterState, HistoryEntry};
-use understudy_types::{Lsn, NodeId, TimelineHistory, TimelineId, WatchExt, millis};
+use understudy_types::{Feature, Lsn, NodeId, TimelineHistory, TimelineId, WatchExt, millis};
 
 use super::Agent;
 use super::seeding::WAL_HOLD_TIMEOUT;
@@ -158,7 +158,8 @@ impl Agent {
             heard = here.reduce(|one, other| one.furthest(other, timelines));
         }
         let (duty, history) = (archive_duty(&view), Arc::clone(history));
-        ArchivePlan { location: location.clone(), duty, heard, oldest, history, is_primary }
+        let access = self.cluster.version.check(Feature::ArchivedUsers).ok().map(|()| Arc::clone(&self.cluster.access));
+        ArchivePlan { location: location.clone(), duty, heard, oldest, history, is_primary, access }
     }
 
     fn note_reported_wal(&mut self) {

@@ -143,6 +143,7 @@ impl Copier<'_> {
                 Some(Event::Records(v1::WalRecords { start_lsn, records })) => {
                     self.receiver.receive(Lsn::new(start_lsn), records).await?;
                 }
+                Some(Event::Users(users)) => self.receiver.receive_users(&users).await?,
                 None => continue,
             }
             self.flushed.send_replace(self.receiver.end());
