@@ -5,17 +5,20 @@
 //! none holds what another one waits for.
 //!
 //! Each call has a [`MemoryReservation`], in which its reads reserve memory. The front encodes the answer and attaches the reservation to
-//! those bytes. The `pool` decides whose turn it is, and disconnects clients that keep others waiting.
+//! those bytes. A `ledger` decides whose turn it is, and disconnects clients that keep others waiting.
 //!
 //! A scan holds one page at a time: see [`HeldPages`].
 
+mod ledger;
 mod pool;
 
 use std::sync::Arc;
 
+pub use ledger::Connection;
+use ledger::Tier;
 use parking_lot::{Mutex, MutexGuard};
-pub use pool::{Account, AnswerPool, Connection, Grant};
-use pool::{Kind, Tier};
+use pool::Kind;
+pub use pool::{Account, AnswerPool, Grant};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::RpcError;
@@ -156,8 +159,8 @@ impl MemoryReservation {
         let Limited { account, kind, deadline, .. } = &**reservation;
         let granted = account.reserve(*kind, Tier::Unread, bytes);
         let grant = match deadline {
-            Some(deadline) => timeout_at(*deadline, granted).await.map_err(|_| account.refusal(*kind, bytes))?,
-            None => granted.await,
+            Some(deadline) => timeout_at(*deadline, granted).await.map_err(|_| account.refusal(*kind, bytes))??,
+            None => granted.await?,
         };
         self.set(grant);
         Ok(())

@@ -9,7 +9,7 @@ use futures::poll;
 use tokio::time::sleep;
 use understudy_api::error::Reason;
 
-use super::pool::{STALL_MAX, UNSENT_MAX};
+use super::ledger::{DEADLOCK_AFTER, STALL_MAX, UNSENT_MAX};
 use super::*;
 
 const LIMIT: usize = 1 << 20;
@@ -69,6 +69,56 @@ async fn a_read_waits_without_its_answer_and_is_not_overtaken() {
     drop(large.take());
     second.await.unwrap();
     assert_eq!(pool.held_bytes(), SMALL_BYTES_MAX + 1);
+}
+
+#[test]
+fn two_slow_readers_leave_room_for_the_others() {
+    let pool = AnswerPool::new(LIMIT);
+    let fill = |port| {
+        let answers = std::iter::repeat_with(|| reservation(&pool, port));
+        Vec::from_iter(answers.take_while(|answer| answer.try_fit(LIMIT / 8)))
+    };
+    let slow = [1, 2].map(fill);
+    assert_eq!(slow.each_ref().map(Vec::len), [4, 2]);
+    assert!(reservation(&pool, 3).try_fit(LIMIT / 8));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_connection_that_holds_the_least_goes_first_and_equal_ones_take_turns() {
+    let pool = AnswerPool::new(LIMIT);
+    let [some, blocker, of_holder, first, second, late] = [1, 2, 1, 3, 3, 4].map(|port| reservation(&pool, port));
+    assert!(some.try_fit(LIMIT / 8) && blocker.try_fit(LIMIT));
+    let calls = [&of_holder, &first, &second, &late];
+    let mut waiting = calls.map(|call| Box::pin(call.wait_for(LIMIT)));
+    for wait in &mut waiting {
+        assert!(poll!(wait).is_pending());
+    }
+
+    drop(blocker);
+    for turn in [1, 3, 2, 0] {
+        assert!(poll!(&mut waiting[turn]).is_ready(), "{turn}");
+        assert_eq!(pool.held_bytes(), LIMIT / 8 + LIMIT);
+        drop(calls[turn].take());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scan_that_waits_for_the_paused_scans_of_its_connection_is_refused() {
+    for (pace_bytes, patience) in [(0, DEADLOCK_AFTER), (1 << 20, UNSENT_MAX)] {
+        let pool = AnswerPool::new(LIMIT);
+        let client = Arc::new(Client { pace_bytes, ..Client::default() });
+        let account = pool.account(None, Some(client.clone()));
+        let [paused, further] = [(); 2].map(|()| MemoryReservation::new(account.clone(), None).for_pages());
+        assert!(paused.try_fit(LIMIT / 2));
+        *client.unsent.lock() = Some(paused.take().unwrap().send(vec![0; LIMIT / 2].into()));
+
+        let began = Instant::now();
+        let error = further.wait_for(LIMIT / 2).await.unwrap_err();
+        assert_eq!((error.reason, error.get("limit")), (Reason::LimitExceeded, Some("524288")));
+        assert!((patience..patience + Duration::from_secs(1)).contains(&began.elapsed()));
+        assert_eq!(pool.held_bytes(), LIMIT / 2);
+        assert!(!client.is_closed());
+    }
 }
 
 #[tokio::test(start_paused = true)]
