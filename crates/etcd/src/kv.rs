@@ -25,6 +25,8 @@ use understudy_etcd_api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
+use understudy_front::frames::in_own_frames;
+use understudy_front::services::Handler;
 
 use self::large::TakesLargeAnswer;
 use self::range::Answer;
@@ -34,6 +36,13 @@ use crate::error::EtcdError;
 
 pub(crate) use large::with_large_answers;
 pub(crate) use range::position_of;
+
+pub(crate) fn range_streams(backend: Backend) -> Handler {
+    in_own_frames(move |request| {
+        let service = KvService::new(backend.clone());
+        async move { service.range_stream(request).await }
+    })
+}
 
 pub(crate) struct KvService {
     backend: Backend,

@@ -88,6 +88,7 @@ pub fn handler(parts: Parts<'_>) -> Handler {
         MaintenanceServer::new(maintenance::MaintenanceService::new(backend.clone(), admin, snapshots, space)),
     )
     .wrapping("/etcdserverpb.KV/Range", kv::with_large_answers)
+    .with_handler("/etcdserverpb.KV/RangeStream", kv::range_streams(backend.clone()))
     .with_handler("/etcdserverpb.Watch/Watch", watch.into_handler());
 
     let (leader_changes, has_leader) = tokio::sync::watch::channel(true);

@@ -1,5 +1,6 @@
 //! With `forward_to_primary`, a plain stub on any node is enough, also during a failover.
 
+mod memory;
 mod one_address;
 mod operators;
 mod secure;

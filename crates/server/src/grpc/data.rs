@@ -13,10 +13,10 @@ use understudy_database::reads::Consistency;
 use understudy_database::write::WriteRequest;
 use understudy_engine::{Action, Clock};
 use understudy_front::call::Call;
-use understudy_net::MemberChannel;
 use understudy_telemetry::Telemetry;
 
 use super::forward::Links;
+use super::forward::counted::{CountedChannel, Fetched};
 
 pub(super) const LINEARIZABLE: Consistency = Consistency::Linearizable { token: None };
 
@@ -36,7 +36,7 @@ impl DataService {
         call: &Call,
         consistency: &Consistency,
         here: impl Fn(Duration) -> H,
-        there: impl Fn(MemberChannel, Request<()>) -> T,
+        there: impl Fn(CountedChannel, Request<()>) -> T,
     ) -> Result<A, RpcError>
     where
         H: Future<Output = Result<A, RpcError>>,
@@ -47,11 +47,18 @@ impl DataService {
         let there = &there;
         let attempt = |target| async move {
             match target {
-                Target::Here => here(deadline.saturating_duration_since(Instant::now())).await,
-                Target::Primary(primary) => Box::pin(self.links.read(primary.hop(&call.caller, deadline), there)).await,
+                Target::Here => here(deadline.saturating_duration_since(Instant::now())).await.map(Fetched::Answer),
+                Target::Primary(primary) => {
+                    Box::pin(self.links.read(primary.hop(&call.caller, deadline), &call.reservation, there)).await
+                }
             }
         };
-        self.database.route_read(forwarding_of_read(call, consistency), deadline, attempt).await
+        loop {
+            match self.database.route_read(forwarding_of_read(call, consistency), deadline, attempt).await? {
+                Fetched::Answer(answer) => return Ok(answer),
+                Fetched::Needs(bytes) => Box::pin(call.reservation.wait_for(bytes)).await?,
+            }
+        }
     }
 }
 

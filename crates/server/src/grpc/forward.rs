@@ -7,10 +7,12 @@
 //! | [`writes`] | chooses the call for a write |
 //! | [`wire`] | encodes requests, and decodes their answers |
 //! | [`pipelines`] | lets frequent writes share a stream |
+//! | [`counted`] | reserves the memory of large answers |
 //! | [`scan`] | fetches a scan page by page |
 //! | [`peer`] | on the primary: accepts requests from members, in the name of their clients |
 //! | [`relay`] | passes any other call to the member that its client names |
 
+pub mod counted;
 mod link;
 pub mod peer;
 mod pipelines;
@@ -24,6 +26,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
+use tonic::body::Body;
+use tonic::client::GrpcService;
 use tonic::{Request, Response, Status};
 use understudy_api::error::RpcError;
 use understudy_api::internal::ConfirmPositionRequest;
@@ -35,6 +39,7 @@ use understudy_api::v1::revisions_client::RevisionsClient;
 use understudy_api::v1::two_phase_client::TwoPhaseClient;
 use understudy_database::forward::{Answer, Hop, Primary, Transport};
 use understudy_database::leases::LeasePage;
+use understudy_database::memory::MemoryReservation;
 use understudy_database::reads::PositionScope;
 use understudy_database::revisions::RevisionChange;
 use understudy_database::write::{Grouping, WriteRequest, WriteResults};
@@ -43,16 +48,17 @@ use understudy_net::{Dialer, MemberChannel};
 use understudy_telemetry::instruments::Instruments;
 use understudy_types::{LeaseId, Lsn, NodeId, Position, TimelineId};
 
+use self::counted::{CountedChannel, Counter, Fetched};
 use self::link::Link;
 
 /// More than the largest answer of a primary, whose own limits bound it.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-pub fn kv_client(channel: MemberChannel) -> KvClient<MemberChannel> {
+pub fn kv_client<C: GrpcService<Body, ResponseBody = Body>>(channel: C) -> KvClient<C> {
     KvClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 
-pub fn two_phase_client(channel: MemberChannel) -> TwoPhaseClient<MemberChannel> {
+pub fn two_phase_client<C: GrpcService<Body, ResponseBody = Body>>(channel: C) -> TwoPhaseClient<C> {
     TwoPhaseClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 
@@ -92,10 +98,16 @@ impl Links {
     pub async fn read<A, F: Future<Output = Result<Response<A>, Status>>>(
         &self,
         hop: Hop<'_>,
-        send: impl FnOnce(MemberChannel, Request<()>) -> F,
-    ) -> Result<A, RpcError> {
+        memory: &MemoryReservation,
+        send: impl FnOnce(CountedChannel, Request<()>) -> F,
+    ) -> Result<Fetched<A>, RpcError> {
         let link = self.to(hop.primary, "read")?;
-        link.answer(send(link.reads.clone(), link.request(hop, None, ())?).await)
+        let counter = Counter::new(memory.clone());
+        let response = send(counter.on(link.reads.clone()), link.request(hop, None, ())?).await;
+        match counter.lacking() {
+            Some(bytes) => Ok(Fetched::Needs(bytes)),
+            None => link.answer(response).map(Fetched::Answer),
+        }
     }
 }
 

@@ -16,10 +16,11 @@ use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1::{self, ScanRequest, ScanResponse};
 use understudy_database::READ_DEADLINE;
 use understudy_database::forward::{RequestKind, Target};
-use understudy_database::memory::{HeldPages, MemoryReservation, SMALL_BYTES_MAX};
+use understudy_database::memory::{HeldPages, MemoryReservation};
 use understudy_front::call::Call;
 use understudy_types::limits::KEY_BYTES_MAX;
 
+use super::counted::Fetched;
 use super::kv_client;
 use crate::grpc::data::DataService;
 use crate::grpc::kv::Pages;
@@ -30,18 +31,25 @@ const PAGE_ENTRIES_MAX: u64 = 1_000;
 /// Some pages of a scan, and the request for the rest.
 type Part = (Pages, Option<ScanRequest>);
 
+/// One scan.
+struct Forwarded {
+    service: DataService,
+    call: Call,
+    /// Has the memory of the page that is being fetched.
+    memory: MemoryReservation,
+    held: HeldPages,
+}
+
 pub async fn routed(service: &DataService, call: Call, scan: ScanRequest) -> Result<Pages, RpcError> {
-    let deadline = call.read_deadline();
-    let held = Arc::new(HeldPages::default());
-    let attempt = |target| attempt(service, &call, &held, target, &scan, deadline);
-    let (first, rest) = service.database.route_read(call.forwarding, deadline, attempt).await?;
+    let reservation = call.reservation.clone();
+    let memory = if reservation.is_for_one_message() { reservation.clone() } else { reservation.for_pages() };
+    let forwarded = Arc::new(Forwarded { service: service.clone(), call, memory, held: HeldPages::default() });
+    let (first, rest) = forwarded.part(&scan, true).await?;
     if rest.is_none() {
         return Ok(first);
     }
 
-    let service = service.clone();
-    let reservation = call.reservation.clone();
-    let later = stream::try_unfold(rest, move |rest| next_part(service.clone(), call.clone(), Arc::clone(&held), rest));
+    let later = stream::try_unfold(rest, move |rest| Arc::clone(&forwarded).next_part(rest));
     Ok(Box::pin(first.chain(without_empty_pages(Box::pin(later.try_flatten()), reservation))))
 }
 
@@ -55,25 +63,6 @@ fn without_empty_pages(pages: Pages, reservation: MemoryReservation) -> Pages {
     }))
 }
 
-async fn next_part(
-    service: DataService,
-    call: Call,
-    held: Arc<HeldPages>,
-    rest: Option<ScanRequest>,
-) -> Result<Option<Part>, Status> {
-    let Some(rest) = rest else { return Ok(None) };
-    held.until_all_are_sent().await;
-    loop {
-        let deadline = Instant::now() + READ_DEADLINE;
-        let attempt = |target| attempt(&service, &call, &held, target, &rest, deadline);
-        let part = service.database.at_primary(call.forwarding, RequestKind::Read, deadline, attempt).await;
-
-        // A user's limit slows a scan down, and does not end it.
-        let Some(pause) = part.as_ref().err().and_then(rate_pause) else { return Ok(Some(part?)) };
-        tokio::time::sleep(pause).await;
-    }
-}
-
 fn rate_pause(error: &RpcError) -> Option<Duration> {
     if error.reason != Reason::RateLimited {
         return None;
@@ -81,44 +70,75 @@ fn rate_pause(error: &RpcError) -> Option<Duration> {
     error.get("retry_after_ms")?.parse().ok().map(Duration::from_millis)
 }
 
-async fn attempt(
-    service: &DataService,
-    call: &Call,
-    held: &HeldPages,
-    target: Target,
-    scan: &ScanRequest,
-    deadline: Instant,
-) -> Result<Part, RpcError> {
-    let Target::Primary(primary) = target else {
-        return Ok((service.scan_here(call, scan.clone(), false, deadline).await?, None));
-    };
-
-    let limit = if scan.limit == 0 { PAGE_ENTRIES_MAX } else { scan.limit.min(PAGE_ENTRIES_MAX) };
-    let fetch = |channel, head: Request<()>| async move {
-        let mut pages =
-            kv_client(channel).scan(head.map(|()| ScanRequest { limit, ..scan.clone() })).await?.into_inner();
-        let mut page =
-            pages.message().await?.ok_or_else(|| RpcError::not_ready("the scan", "the primary sent no page"))?;
-        // A first page without entries may have ended in a long run of deleted keys.
-        if page.entries.is_empty() {
-            page = pages.message().await?.unwrap_or(page);
-        }
-        Ok(Response::new(page))
-    };
-
-    let page = service.links.read(primary.hop(&call.caller, deadline), fetch).await?;
-    let last = page.entries.last_key().map_err(|error| RpcError::internal(format!("a page is malformed: {error}")))?;
-    let rest = last.and_then(|last| rest_after(scan, &page, last));
-
-    if (rest.is_some() || page.encoded_len() > SMALL_BYTES_MAX) && !call.reservation.is_for_one_message() {
-        let memory = call.reservation.for_pages();
-        if !memory.try_fit(page.encoded_len()) {
-            memory.wait_for(page.encoded_len()).await?;
-        }
-        held.add(&memory);
-        memory.take().into_iter().for_each(|grant| call.reservation.set(grant));
+impl Forwarded {
+    async fn next_part(self: Arc<Self>, rest: Option<ScanRequest>) -> Result<Option<Part>, Status> {
+        let Some(rest) = rest else { return Ok(None) };
+        self.held.until_all_are_sent().await;
+        Ok(Some(self.part(&rest, false).await?))
     }
-    Ok((Box::pin(stream::iter([Ok(page)])), rest))
+
+    async fn part(&self, scan: &ScanRequest, is_first: bool) -> Result<Part, RpcError> {
+        let (database, forwarding) = (&self.service.database, self.call.forwarding);
+        loop {
+            let deadline = if is_first { self.call.read_deadline() } else { Instant::now() + READ_DEADLINE };
+            let attempt = |target| self.attempt(target, scan, deadline);
+            let fetched = match is_first {
+                true => database.route_read(forwarding, deadline, attempt).await,
+                false => database.at_primary(forwarding, RequestKind::Read, deadline, attempt).await,
+            };
+
+            match fetched {
+                Ok(Fetched::Answer(part)) => return Ok(part),
+                Ok(Fetched::Needs(bytes)) => self.memory.wait_for(bytes).await?,
+                Err(error) => {
+                    // A user's limit slows a scan down, and does not end it.
+                    let Some(pause) = rate_pause(&error).filter(|_| !is_first) else { return Err(error) };
+                    tokio::time::sleep(pause).await;
+                }
+            }
+        }
+    }
+
+    async fn attempt(&self, target: Target, scan: &ScanRequest, deadline: Instant) -> Result<Fetched<Part>, RpcError> {
+        let Self { service, call, memory, held } = self;
+        let is_stream = !call.reservation.is_for_one_message();
+        let Target::Primary(primary) = target else {
+            let pages = service.scan_here(call, scan.clone(), false, deadline).await?;
+            if is_stream {
+                drop(memory.take());
+            }
+            return Ok(Fetched::Answer((pages, None)));
+        };
+
+        let limit = if scan.limit == 0 { PAGE_ENTRIES_MAX } else { scan.limit.min(PAGE_ENTRIES_MAX) };
+        let fetch = |channel, head: Request<()>| async move {
+            let mut pages =
+                kv_client(channel).scan(head.map(|()| ScanRequest { limit, ..scan.clone() })).await?.into_inner();
+            let mut page =
+                pages.message().await?.ok_or_else(|| RpcError::not_ready("the scan", "the primary sent no page"))?;
+            // A first page without entries may have ended in a long run of deleted keys.
+            if page.entries.is_empty() {
+                page = pages.message().await?.unwrap_or(page);
+            }
+            Ok(Response::new(page))
+        };
+        let page = match service.links.read(primary.hop(&call.caller, deadline), memory, fetch).await? {
+            Fetched::Answer(page) => page,
+            Fetched::Needs(bytes) => return Ok(Fetched::Needs(bytes)),
+        };
+        let last =
+            page.entries.last_key().map_err(|error| RpcError::internal(format!("a page is malformed: {error}")))?;
+        let rest = last.and_then(|last| rest_after(scan, &page, last));
+
+        if is_stream {
+            if rest.is_some() && !memory.try_fit(page.encoded_len()) {
+                return Ok(Fetched::Needs(page.encoded_len()));
+            }
+            held.add(memory);
+            memory.take().into_iter().for_each(|grant| call.reservation.set(grant));
+        }
+        Ok(Fetched::Answer((Box::pin(stream::iter([Ok(page)])), rest)))
+    }
 }
 
 /// `None` if the scan ends with this page.

@@ -11,18 +11,15 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::{FutureExt, Stream, StreamExt};
-use http::Request;
 use hyper::body::{Body as HttpBody, Frame};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tonic::Status;
 use tonic::body::Body;
-use tonic::{Status, Streaming};
-use tonic_prost::ProstDecoder;
 use understudy_api::error::{Reason, RpcError};
 use understudy_api::v1;
-use understudy_front::frames::{encode, response, trailers};
+use understudy_front::frames::{decode, encode, response, trailers};
 use understudy_front::services::Handler;
 use understudy_telemetry::instruments::Instruments;
-use understudy_types::limits::WATCH_REQUEST_BYTES_MAX;
 
 use crate::grpc::data::DataService;
 
@@ -37,15 +34,6 @@ pub fn handler(data: Arc<DataService>, stop: CancellationToken) -> Handler {
         };
         answer.map(|answer| Ok(answer.unwrap_or_else(Status::into_http))).boxed()
     })
-}
-
-async fn decode(request: Request<Body>) -> Result<tonic::Request<v1::WatchRequest>, Status> {
-    let (metadata, extensions, body) = tonic::Request::from_http(request).into_parts();
-    let mut messages = Streaming::new_request(ProstDecoder::default(), body, None, Some(WATCH_REQUEST_BYTES_MAX));
-    let missing = || RpcError::invalid_argument("the request has no message; send one");
-    let message = messages.message().await?.ok_or_else(missing)?;
-    messages.trailers().await?;
-    Ok(tonic::Request::from_parts(metadata, extensions, message))
 }
 
 struct WatchBody<M> {
