@@ -119,10 +119,8 @@ async fn the_examples_for_daily_tasks_work() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_examples_for_apply_work() -> Result<()> {
-    let start = format!("export UNDERSTUDY_ALLOW_OPEN_PEER_PORT=true\n{}{SETTLE}", lines_under(START)?);
-    let lines = with_free_ports(&(start + &blocks(&page("operate/apply")?, None).concat()))?;
-    let output = run_lines(&lines, tempfile::tempdir()?.path(), Vec::new()).await?;
-    ensure!(output.ends_with("turn access control on\nno changes\n"), "{output}");
+    let output = run_on_cluster(&blocks(&page("operate/apply")?, None).concat()).await?;
+    ensure!(output.ends_with("grant role shop to user app\nno changes\n"), "{output}");
     Ok(())
 }
 
@@ -219,6 +217,9 @@ async fn the_examples_for_encryption_work() -> Result<()> {
     let lines = format!(
         "export UNDERSTUDY_DISK_RESERVE=16MiB UNDERSTUDY_ENDPOINTS=127.0.0.1:7401\nmkdir repository\n{examples}"
     );
+    let verify = "understudy backup verify";
+    let lines =
+        lines.replacen(verify, &format!("until ls repository/*/backups/*.json; do sleep 0.1; done\n{verify}"), 1);
     let lines = lines.replace("/mnt/encrypted", &folder.path().join("repository").display().to_string());
 
     let output = run_lines(&with_free_ports(&lines)?, folder.path(), Vec::new()).await?;
@@ -229,13 +230,16 @@ async fn the_examples_for_encryption_work() -> Result<()> {
 async fn the_examples_for_several_sites_work() -> Result<()> {
     const FIRST_SITE: &str = "export UNDERSTUDY_DISK_RESERVE=16MiB UNDERSTUDY_ENDPOINTS=127.0.0.1:7401\n\
         mkdir repository\n\
+        archived_id() { until test -d repository/$(cluster_id)/wal; do sleep 0.1; done; cluster_id; }\n\
         understudy server --name a --data-dir a --listen 127.0.0.1:7401 --peer-listen 127.0.0.1:7501 --wal-segment-size 1MiB \
         --initial-cluster a=127.0.0.1:7501 --archive-url file:///mnt/backups &\n\
-        understudy put moves 0 --timeout 60s\n";
+        understudy put moves 0 --timeout 60s\n\
+        until ls repository/*/wal; do sleep 0.1; done\n";
     let steps = blocks(&page("operate/sites")?, None).concat();
     let lost = blocks(&page(DISASTERS)?, Some("The first site is lost")).concat();
     let back = blocks(&page("operate/replace")?, None).concat();
     let steps = format!("{steps}{lost}{back}");
+    let steps = steps.replace("--system-id $(cluster_id)", "--system-id $(archived_id)");
     let steps = steps.replace("understudy demote\n", "understudy incr moves\nunderstudy demote\n");
     let steps = steps.replace(
         "understudy unfence",

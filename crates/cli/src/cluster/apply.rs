@@ -105,8 +105,17 @@ async fn apply(global: &Global, args: &ApplyArgs, changes: &mut Changes) -> anyh
         session => session?,
     };
     let deadline = Instant::now() + global.options().deadline;
-    let mut run =
-        Run { global, args, file: &file, session, changes, deadline, removable: None, archive: Archive::Unchanged };
+    let mut run = Run {
+        global,
+        args,
+        file: &file,
+        session,
+        changes,
+        deadline,
+        removable: None,
+        enables_access: false,
+        archive: Archive::Unchanged,
+    };
     if args.prepare {
         match run.repeat(Phase::Reach).await {
             Err(error) if may_pass(&error) => return skip(error).await,
@@ -115,6 +124,9 @@ async fn apply(global: &Global, args: &ApplyArgs, changes: &mut Changes) -> anyh
     }
 
     run.repeat(Phase::Configure).await?;
+    if run.enables_access {
+        run.repeat(Phase::Access).await?;
+    }
     run.repeat(Phase::Members).await?;
     if !matches!(run.archive, Archive::Unchanged) {
         run.repeat(Phase::Archive).await?;
@@ -155,6 +167,8 @@ impl Changes {
 enum Phase {
     Reach,
     Configure,
+    /// The cluster was still open between the plan and its last step.
+    Access,
     /// It is repeated alone, so that a long wait for a member does not undo what a newer file has set.
     Members,
     Archive,
@@ -180,6 +194,7 @@ struct Run<'a> {
     deadline: Instant,
     /// The surplus members in the first status. One that joins while this run waits may belong to a newer file.
     removable: Option<Vec<String>>,
+    enables_access: bool,
     archive: Archive,
 }
 
@@ -218,6 +233,11 @@ impl Run<'_> {
         let removable = self.removable.get_or_insert_with(|| members.surplus(&status));
         let steps = match phase {
             Phase::Reach => Vec::new(),
+            Phase::Access => {
+                let access = self.session.access(&address).await?;
+                let Some(unnamed) = plan::unnamed_access(self.file, &access) else { return Ok(()) };
+                bail!("access control is on, but somebody has added these meanwhile: {unnamed}; remove them");
+            }
             Phase::Archive => return self.test_archive(status).await,
             Phase::Configure => self.plan(&address, &status).await?,
             Phase::Members => {
@@ -241,6 +261,7 @@ impl Run<'_> {
             if step.changes_archive() && !step.lines().is_empty() && !self.args.dry_run {
                 self.archive = Archive::Changed;
             }
+            self.enables_access |= step.enables_access() && !self.args.dry_run;
 
             let lines = if self.args.dry_run {
                 step.lines()

@@ -7,6 +7,7 @@ mod access;
 mod record;
 mod settings;
 mod step;
+mod unnamed;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +19,7 @@ use understudy_types::ClusterVersion;
 pub use self::access::check_access;
 use self::record::Record;
 pub use self::step::{Step, setting_line, to_wire};
+pub use self::unnamed::unnamed_access;
 use super::file::File;
 
 /// What the cluster has.

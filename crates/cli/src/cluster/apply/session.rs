@@ -85,8 +85,12 @@ impl<'a> Session<'a> {
         Ok((address.clone(), status.clone()))
     }
 
+    pub async fn access(&self, address: &str) -> anyhow::Result<Access> {
+        access_of(self.client.show_access_at(address).await?)
+    }
+
     pub async fn read(&self, address: &str, status: &v1::StatusResponse, file: &File) -> anyhow::Result<CurrentState> {
-        let access = access_of(self.client.show_access_at(address).await?)?;
+        let access = self.access(address).await?;
         let shown = self.client.show_settings_at(address).await?;
         // A load balancer may have chosen another node.
         ensure!(shown.generation >= status.generation, NotYet(format!("{} is behind the others", shown.answered_by)));

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use understudy_rules::access::{
     Access, BuiltIn, Caller, Change, ChangeError, Credentials, Grant, Login, Name, Need, RateLimits, Role, check,
     default_host_rules,
 };
 
-use super::{CurrentState, File, Record, Step, to_wire};
+use super::{CurrentState, File, Record, Step, to_wire, unnamed_access};
 use crate::exit::UsageError;
 use crate::security::access::role;
 
@@ -80,6 +80,16 @@ pub(super) fn plan(file: &File, found: &CurrentState, record: &mut Record<'_>) -
         })?;
         found.caller.as_ref().map_or(Ok(()), |caller| check_caller_remains(&next, caller))?;
         steps.push(Step::access(change, present));
+    }
+
+    if next.enabled
+        && !present.enabled
+        && let Some(unnamed) = unnamed_access(file, &next)
+    {
+        bail!(UsageError(format!(
+            "cannot turn access control on, because anybody could have added these to the open cluster: {unnamed}; \
+             remove them, or name them in the file"
+        )));
     }
     steps.extend(beyond(file, &next, record)?.into_iter().map(Step::Warn));
     Ok(steps)
@@ -211,14 +221,14 @@ fn union(role: &Role, added: &Role) -> Role {
     role
 }
 
-fn without(role: &Role, removed: &Role) -> Role {
+pub(super) fn without(role: &Role, removed: &Role) -> Role {
     let mut role = role.clone();
     removed.read.as_slice().iter().for_each(|range| role.read.remove(range));
     removed.write.as_slice().iter().for_each(|range| role.write.remove(range));
     role
 }
 
-fn grants(role: &Role) -> Vec<Grant> {
+pub(super) fn grants(role: &Role) -> Vec<Grant> {
     let read = role.read.as_slice().iter().map(|range| Grant { range: range.clone(), read: true, write: false });
     let write = role.write.as_slice().iter().map(|range| Grant { range: range.clone(), read: false, write: true });
     read.chain(write).collect()

@@ -98,7 +98,8 @@ fn a_file_takes_away_what_files_have_given_and_leaves_what_an_operator_has_added
          roles.shop.grants = [{ prefix = 'b', write = true }]
          users = { app.roles = ['replication'], ann = {} }",
     );
-    let state = ClusterState { managed: first().managed, ..after(&first(), &plan(&by_hand, &unrecorded()).unwrap()) };
+    let protected = applied(&first(), &format!("{FIRST}\naccess.enabled = true"));
+    let state = ClusterState { managed: first().managed, ..after(&protected, &plan(&by_hand, &unrecorded()).unwrap()) };
     assert_eq!(
         lines(&steps(&state, SECOND)),
         [
@@ -115,7 +116,6 @@ fn a_file_takes_away_what_files_have_given_and_leaves_what_an_operator_has_added
             "revoke role monitor from user app",
             "remove user old",
             "remove role old",
-            "turn access control on",
         ]
     );
     assert_eq!(
@@ -125,6 +125,35 @@ fn a_file_takes_away_what_files_have_given_and_leaves_what_an_operator_has_added
             "role shop keeps the right to write the keys with the prefix \"b\", which this file does not give",
         ]
     );
+}
+
+#[test]
+fn access_control_is_not_turned_on_beside_access_that_the_file_does_not_name() {
+    const WANTED: &str = "access.enabled = true\nusers.root.roles = ['admin']";
+    const TRUST: &str = "access.host_rules = ['host all,+admin all trust']";
+    // Each is added by a file of another owner, because anybody could have applied that too.
+    for (added, rest, unnamed, remedy) in [
+        ("users.eve.roles = ['admin']", "", "user eve", "access.remove_users = ['eve']"),
+        ("users.eve.roles = ['admin']", "", "user eve", "users.eve = {}"),
+        ("users.app.roles = ['admin']", "users.app.roles = []", "the role admin of user app", "users.app = {}"),
+        (
+            "roles.r.grants = [{ key = 'k', read = true }]",
+            "roles.r.grants = []",
+            "the right of role r to read the key \"k\"",
+            "roles.r = {}",
+        ),
+        (TRUST, "", "the host rule \"host all,+admin all trust\"", "access.host_rules = []"),
+        (TRUST, "", "the host rule \"host all,+admin all trust\"", TRUST),
+    ] {
+        let open = applied(&new_cluster(), &format!("owner = 'other'\n{added}"));
+        let error = plan(&file(&format!("{WANTED}\n{rest}")), &found(&open)).unwrap_err().to_string();
+        assert!(error.contains(&format!(": {unnamed};")), "{error}");
+        assert!(applied(&open, &format!("{WANTED}\n{remedy}")).access.enabled);
+    }
+
+    let open = applied(&new_cluster(), "[users.root]");
+    let error = plan(&File::parse(WANTED).unwrap(), &found(&open)).unwrap_err().to_string();
+    assert!(error.contains(": the password of user root;"), "{error}");
 }
 
 #[test]
