@@ -2,6 +2,8 @@
 //!
 //! | bucket | key | value |
 //! |---|---|---|
+//! | `auth` | `authEnabled`, `authRevision` | the byte 1; a u64 BE |
+//! | `authRoles`, `authUsers` | a name | a role or a user, as protobuf |
 //! | `key` | revision u64 BE, `_`, number within the revision u64 BE, and `t` for a deletion | a `KeyValue` |
 //! | `lease` | id u64 BE | the id and the TTL, as protobuf |
 //! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | a revision, as in the bucket `key` |
@@ -9,11 +11,13 @@
 //! etcd orders its keys by revision and Understudy by name, so both directions sort in a temporary file. A damaged snapshot is
 //! an error of the kind [`std::io::ErrorKind::InvalidData`].
 
+mod auth;
 mod bolt;
 mod reader;
 mod sort;
 mod writer;
 
+pub use auth::Auth;
 pub use reader::{Keys, SnapshotReader};
 pub use writer::SnapshotWriter;
 

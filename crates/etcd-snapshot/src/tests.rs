@@ -5,9 +5,10 @@ use prost::Message;
 use understudy_etcd_api::mvccpb::KeyValue;
 use understudy_testkit::fuzz;
 
+use crate::bolt::read::Bolt;
 use crate::bolt::write::Builder;
 use crate::writer::revision_key;
-use crate::{COMPACTION_KEYS, KEY_BUCKET, LEASE_BUCKET, META_BUCKET, SnapshotReader, SnapshotWriter};
+use crate::{Auth, COMPACTION_KEYS, KEY_BUCKET, LEASE_BUCKET, META_BUCKET, SnapshotReader, SnapshotWriter};
 
 const REVISION: i64 = 1_000;
 const HASH_BYTES: usize = 32;
@@ -27,7 +28,7 @@ fn entries(count: i64, value_bytes: usize) -> Vec<KeyValue> {
 }
 
 fn write(entries: &[KeyValue]) -> Vec<u8> {
-    let mut writer = SnapshotWriter::new(REVISION, std::env::temp_dir());
+    let mut writer = SnapshotWriter::new(REVISION, Auth::OnlyRoot, std::env::temp_dir());
     for entry in entries {
         writer.add_key(entry).unwrap();
     }
@@ -58,6 +59,37 @@ fn trees_of_each_shape_are_read_back() {
         assert_eq!(reader.revision, REVISION);
         assert_eq!(Vec::from_iter(reader.leases), [(-1, 30), (5, 60)]);
     }
+}
+
+#[test]
+fn a_protected_snapshot_has_authentication_on_and_only_root() {
+    let records = |auth| {
+        let mut file = tempfile::tempfile().unwrap();
+        let writer = SnapshotWriter::new(REVISION, auth, std::env::temp_dir());
+        writer.finish(|| true, |chunk, _| file.write_all(&chunk)).unwrap();
+        let bolt = Bolt::open(&file, file.metadata().unwrap().len() - HASH_BYTES as u64).unwrap();
+
+        let mut lines = Vec::new();
+        for bucket in ["auth", "authRoles", "authUsers"] {
+            let visited = bolt.visit(bucket.as_bytes(), |entry| {
+                lines.push(format!("{bucket}/{} {}", entry.key.escape_ascii(), entry.value.escape_ascii()));
+                Ok(())
+            });
+            visited.unwrap();
+        }
+        lines
+    };
+
+    assert!(records(Auth::Open).is_empty());
+    assert_eq!(
+        records(Auth::OnlyRoot),
+        [
+            r"auth/authEnabled \x01",
+            r"auth/authRevision \x00\x00\x00\x00\x00\x00\x00\x01",
+            r"authRoles/root \n\x04root",
+            r"authUsers/root \n\x04root\x1a\x04root",
+        ]
+    );
 }
 
 #[test]

@@ -8,6 +8,7 @@ use bytes::Buf;
 use prost::Message;
 use understudy_etcd_api::mvccpb::KeyValue;
 
+use crate::auth::Auth;
 use crate::bolt::write::{Builder, Layout};
 use crate::sort::{RUN_BYTES, SortedRecords, Sorter};
 use crate::{COMPACTION_KEYS, KEY_BUCKET, LEASE_BUCKET, META_BUCKET, StoredLease, TOMBSTONE};
@@ -16,15 +17,17 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 pub struct SnapshotWriter {
     revision: i64,
+    auth: Auth,
     keys: Sorter,
     leases: Sorter,
 }
 
 impl SnapshotWriter {
     /// Large data needs its size in `scratch_dir`, until the writer is gone.
-    pub fn new(revision: i64, scratch_dir: PathBuf) -> Self {
+    pub fn new(revision: i64, auth: Auth, scratch_dir: PathBuf) -> Self {
         Self {
             revision,
+            auth,
             keys: Sorter::new(scratch_dir.clone(), RUN_BYTES),
             leases: Sorter::new(scratch_dir, RUN_BYTES / 4),
         }
@@ -50,7 +53,12 @@ impl SnapshotWriter {
         is_wanted: impl Fn() -> bool,
         mut send: impl FnMut(Vec<u8>, u64) -> io::Result<()>,
     ) -> io::Result<()> {
-        let content = Content { revision: self.revision, keys: self.keys.finish(), leases: self.leases.finish() };
+        let content = Content {
+            revision: self.revision,
+            auth: self.auth,
+            keys: self.keys.finish(),
+            leases: self.leases.finish(),
+        };
         // The first pages name the last one, so the trees are built twice.
         let layout = content.build(|_| if is_wanted() { Ok(()) } else { Err(io::ErrorKind::BrokenPipe.into()) })?;
 
@@ -79,6 +87,7 @@ pub(crate) fn revision_key(revision: i64, number: u64) -> Vec<u8> {
 
 struct Content {
     revision: i64,
+    auth: Auth,
     keys: SortedRecords,
     leases: SortedRecords,
 }
@@ -86,9 +95,9 @@ struct Content {
 impl Content {
     fn build(&self, emit: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<Layout> {
         let mut builder = Builder::new(emit);
-        for empty in ["alarm", "auth", "authRoles", "authUsers", "cluster"] {
-            builder.end_bucket(empty.as_bytes())?;
-        }
+        builder.end_bucket(b"alarm")?;
+        self.auth.write(&mut builder)?;
+        builder.end_bucket(b"cluster")?;
 
         let mut keys = self.keys.merge()?;
         let mut last = 0;

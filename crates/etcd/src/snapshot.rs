@@ -15,7 +15,7 @@ use tonic::Status;
 use understudy_api::error::RpcError;
 use understudy_engine::Item;
 use understudy_etcd_api::etcdserverpb::{ResponseHeader, SnapshotResponse};
-use understudy_etcd_snapshot::SnapshotWriter;
+use understudy_etcd_snapshot::{Auth, SnapshotWriter};
 use understudy_member::node::NodeHandles;
 use understudy_rules::access::{KeyUse, Need};
 use understudy_rules::resources::disk::DiskSpace;
@@ -69,7 +69,8 @@ impl Snapshots {
     async fn collect(&self, call: &Call, point: &Point) -> Result<SnapshotWriter, Status> {
         let database = self.backend.database();
         let _history = database.hold_history(point.position);
-        let mut writer = SnapshotWriter::new(point.revision(), self.scratch_dir.clone());
+        let auth = if database.view().access().enabled { Auth::OnlyRoot } else { Auth::Open };
+        let mut writer = SnapshotWriter::new(point.revision(), auth, self.scratch_dir.clone());
 
         let keys = database.read_range(
             &call.caller,

@@ -88,7 +88,9 @@ async fn etcd_clients_manage_users_and_log_in_again_when_a_token_ends() -> Resul
     refused(auth.user_list(with(&app, pb::AuthUserListRequest {})?).await, denied, text)?;
     let mut maintenance = pb::maintenance_client::MaintenanceClient::new(cluster.etcd_channel("n1"));
     refused(maintenance.snapshot(with(&app, pb::SnapshotRequest {})?).await, denied, text)?;
-    maintenance.snapshot(with(&root, pb::SnapshotRequest {})?).await?;
+    let mut snapshot = maintenance.snapshot(with(&root, pb::SnapshotRequest {})?).await?.into_inner();
+    let file = snapshot.message().await?.context("the snapshot is empty")?.blob;
+    ensure!(String::from_utf8_lossy(&file).contains("authEnabled\x01"), "a restored etcd would be open");
     let get_user = |name: &str| pb::AuthUserGetRequest { name: name.to_owned() };
     let get_role = |role: &str| pb::AuthRoleGetRequest { role: role.to_owned() };
     refused(auth.user_get(with(&app, get_user("root"))?).await, denied, text)?;
