@@ -8,6 +8,7 @@
 //! | is open | `allow_open` | serves everybody |
 //! | is open | `initial_admin` | serves only that admin, as if the cluster had no other user |
 //! | is open | neither, and all ports on loopback | serves everybody |
+//! | is open | neither, and only its HTTP port beyond loopback | answers only probes on that port |
 //! | is open | neither | does not start |
 //!
 //! A node that joins or restores learns only later which row is its own. It serves no data until then, and ends if it must.
@@ -85,6 +86,11 @@ impl Exposure {
     /// Whether peers without a certificate are refused while only users get in.
     pub(crate) fn needs_peer_tls(self) -> bool {
         !self.requires_tls() && !self.allow_open_peer_port
+    }
+
+    /// Whether the HTTP port hides the metrics, the console and all names, because nothing else would protect them.
+    pub fn serves_only_probes(self, view: &NodeView) -> bool {
+        self.http_port && !self.allow_open && !view.access().enabled
     }
 
     fn requires_tls(self) -> bool {

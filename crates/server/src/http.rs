@@ -8,6 +8,8 @@
 //! | `/` | leads a browser to the console |
 //! | all others | 200, or 503 with a reason: see [`crate::probes`] |
 //!
+//! Beyond loopback, an open cluster answers only the probes, without their reasons, unless the server has `allow_open`.
+//!
 //! This is a separate port, so that a firewall can hide it from clients. Each connection is cheap and short: at most
 //! [`CONNECTIONS_MAX`] are open, each carries one request with at most [`HEADER_BYTES_MAX`] of headers, and everything
 //! ends within [`CONNECTION_TIMEOUT`]. The connections of the console have limits of their own: see `limiter`.
@@ -21,9 +23,9 @@ use std::time::Duration;
 
 use crate::metrics::Collector;
 use crate::probes::{self, Probe};
-use axum::extract::{RawQuery, State};
+use axum::extract::{RawQuery, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodFilter, MethodRouter, get, on};
 use axum::{Extension, Router};
@@ -31,8 +33,9 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio_util::sync::CancellationToken;
+use understudy_api::error::{Reason, RpcError};
 use understudy_database::access::Logins;
-use understudy_front::monitors::monitors_only;
+use understudy_front::monitors::{self, monitors_only};
 use understudy_net::listen::Remote;
 use understudy_net::tls::{AcceptedStream, Port, ServerTls};
 use understudy_net::{ByteStream, Listener};
@@ -55,6 +58,9 @@ const PROBE_METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
 /// After a failed accept, for example because no file descriptor is free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+const ONLY_PROBES: &str = "this port listens beyond loopback without access control, so it shows no details; \
+    turn on access control (see docs/operate/security.md), or accept that with --allow-open";
+
 /// A bound port that is not yet served. Binding comes first, so that a port in use prevents the start.
 #[derive(Debug)]
 pub struct HttpPort {
@@ -69,9 +75,13 @@ impl HttpPort {
 
     /// Serves in the background until `stop`. `console` is the result of [`console::start`].
     pub fn serve(self, collector: Collector, logins: Arc<Logins>, console: Router, stop: CancellationToken) {
+        let details = Router::new()
+            .route("/metrics", get(metrics).route_layer(from_fn_with_state(logins, monitors_only)))
+            .with_state(collector.clone())
+            .merge(console)
+            .route_layer(from_fn_with_state(collector.clone(), guard_details));
         let router = Router::new()
             .route("/", on(PROBE_METHODS, root))
-            .route("/metrics", get(metrics).route_layer(from_fn_with_state(logins, monitors_only)))
             .route("/liveness", on(PROBE_METHODS, liveness))
             .route("/health", probe_route(Probe::Health))
             .route("/readiness", probe_route(Probe::Readiness))
@@ -83,7 +93,7 @@ impl HttpPort {
             .route("/replica", lag_probe_route(|lag_bytes_max| Probe::Replica { lag_bytes_max }))
             .route("/read-only", lag_probe_route(|lag_bytes_max| Probe::ReadOnly { lag_bytes_max }))
             .with_state(collector.clone())
-            .merge(console);
+            .merge(details);
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -146,6 +156,13 @@ async fn needs_tls() -> Response {
     json(StatusCode::BAD_REQUEST, &serde_json::json!({ "reason": "this port requires TLS; use https://" }))
 }
 
+async fn guard_details(State(collector): State<Collector>, request: Request, next: Next) -> Response {
+    if collector.serves_only_probes() {
+        return monitors::refusal(&RpcError::new(Reason::PermissionDenied, ONLY_PROBES));
+    }
+    next.run(request).await
+}
+
 /// Only browsers are redirected. In Patroni this path is a probe for the primary, so a load balancer must not take it for a success.
 async fn root(headers: HeaderMap) -> Response {
     let accepted = headers.get(header::ACCEPT).and_then(|accepted| accepted.to_str().ok());
@@ -185,7 +202,12 @@ fn lag_probe_route(probe: fn(Option<u64>) -> Probe) -> MethodRouter<Collector> {
 
 fn probe_response(collector: &Collector, probe: Probe) -> Response {
     let (role, timeline, condition) = collector.condition();
-    let refusal = condition.refusal(probe);
+    let mut refusal = condition.refusal(probe);
+    // A reason may name members, addresses and the repository.
+    if refusal.is_some() && collector.serves_only_probes() {
+        refusal = Some(ONLY_PROBES.to_owned());
+    }
+
     let status = if refusal.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let body = serde_json::json!({
         "role": role,

@@ -23,6 +23,7 @@ use understudy_database::slots::slot_reports;
 use understudy_engine::{Engine, Role};
 use understudy_member::agent::upstream::Upstream;
 use understudy_member::audit;
+use understudy_member::exposure::Exposure;
 use understudy_member::mesh::confirmer::Confirmer;
 use understudy_member::tasks::{Task, TaskProblems};
 use understudy_member::view::NodeView;
@@ -56,6 +57,7 @@ pub struct Collector {
     workers: Workers,
     hot_standby: bool,
     tls: Option<ServerTls>,
+    exposure: Exposure,
 }
 
 pub struct CollectorParts {
@@ -71,6 +73,7 @@ pub struct CollectorParts {
     pub workers: Workers,
     pub hot_standby: bool,
     pub tls: Option<ServerTls>,
+    pub exposure: Exposure,
 }
 
 impl Collector {
@@ -87,8 +90,22 @@ impl Collector {
             workers,
             hot_standby,
             tls,
+            exposure,
         } = parts;
-        Self { name, view, confirmer, telemetry, limiters, upstream, backups, problems, workers, hot_standby, tls }
+        Self {
+            name,
+            view,
+            confirmer,
+            telemetry,
+            limiters,
+            upstream,
+            backups,
+            problems,
+            workers,
+            hot_standby,
+            tls,
+            exposure,
+        }
     }
 
     pub fn workers(&self) -> Workers {
@@ -97,6 +114,10 @@ impl Collector {
 
     pub fn instruments(&self) -> &Instruments {
         self.telemetry.instruments()
+    }
+
+    pub fn serves_only_probes(&self) -> bool {
+        self.exposure.serves_only_probes(&self.view.get())
     }
 
     /// For probes: the role as in `understudy_role`, the current timeline, and the condition of the node.

@@ -210,6 +210,7 @@ impl Server {
             problems: node.handles().problems.clone(),
             hot_standby: config.hot_standby,
             tls: tls.clone(),
+            exposure,
         };
         let collector = Collector::new(config.name.to_string(), parts);
         let command = Some(config.on_role_change.clone()).filter(|command| !command.is_empty());

@@ -7,6 +7,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use understudy_admin::tasks::BackupState;
 use understudy_database::access::{hash_password, token};
+use understudy_member::exposure::Exposure;
 use understudy_member::mesh::confirmer::Confirmer;
 use understudy_member::mesh::{Answer, OutgoingHeartbeat};
 use understudy_member::view::NodeView;
@@ -28,6 +29,10 @@ struct Port {
 }
 
 async fn port() -> Port {
+    port_with(Exposure::default()).await
+}
+
+async fn port_with(exposure: Exposure) -> Port {
     let listener = Dialer::default().bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let (address, stop, me) = (listener.local_address().unwrap(), CancellationToken::new(), NodeId::new(1));
     let (outgoing, _) = watch::channel(OutgoingHeartbeat::default());
@@ -52,6 +57,7 @@ async fn port() -> Port {
         backups,
         hot_standby: true,
         tls: None,
+        exposure,
     };
     let console = Router::new()
         .route("/console/", axum::routing::get(async || "the page"))
@@ -173,8 +179,25 @@ async fn pages_do_not_take_the_permits_of_probes() {
 }
 
 #[tokio::test]
+async fn beyond_loopback_an_open_cluster_answers_only_probes_without_consent() {
+    for (allow_open, status) in [(false, "HTTP/1.1 403"), (true, "HTTP/1.1 200")] {
+        let port = port_with(Exposure { http_port: true, allow_open, ..Exposure::default() }).await;
+        for path in ["/metrics", "/console/"] {
+            let answer = get(port.address, path).await;
+            assert!(answer.starts_with(status), "{path}: {answer}");
+        }
+
+        assert!(get(port.address, "/liveness").await.starts_with("HTTP/1.1 200"));
+        let answer = get(port.address, "/readiness").await;
+        assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
+        assert_eq!(answer.contains("no cluster has been"), allow_open, "{answer}");
+    }
+}
+
+#[tokio::test]
 async fn with_access_control_only_monitors_get_metrics_and_probes_stay_open() {
-    let (port, key, hash) = (port().await, Secret::new("key".to_owned()), hash_password("a:b").unwrap());
+    let port = port_with(Exposure { http_port: true, ..Exposure::default() }).await;
+    let (key, hash) = (Secret::new("key".to_owned()), hash_password("a:b").unwrap());
     let mut access = Access::default();
     for (name, role) in [("prometheus", "monitor"), ("app", "readwrite"), ("trusted", "monitor")] {
         let (name, roles) = (name.parse().unwrap(), [role.parse().unwrap()].into());
