@@ -132,6 +132,12 @@ impl Database {
         Ok((Self { inner, writes }, closed))
     }
 
+    /// Takes no lock and changes nothing, so the node may be running. Every write fails. Blocks.
+    pub(crate) fn open_read_only(path: &Path) -> Result<Self, ControlError> {
+        let inner = Arc::new(Inner { files: read_only(path)?, _open: watch::Sender::new(()) });
+        Ok(Self { inner, writes: mpsc::channel(1).0 })
+    }
+
     /// Makes all changes or none, after those of every earlier call. With `sync` they are on disk when this returns.
     /// Otherwise they are readable, and they reach the disk with the next synced write at the latest.
     pub(crate) async fn write(&self, changes: Vec<Change>, sync: bool) -> Result<(), DatabaseError> {
@@ -196,9 +202,7 @@ pub(crate) fn check(path: &Path) -> Result<(), ControlError> {
         return damaged("it is missing".to_owned());
     }
 
-    let mut options = options();
-    options.create_if_missing(false);
-    let files = DB::open_for_read_only(&options, path, false).map_err(failed(path))?;
+    let files = read_only(path)?;
     files.iterator(IteratorMode::Start).try_for_each(|entry| entry.map(drop)).map_err(failed(path))?;
     for key in [NODE_KEY, VOTE_KEY] {
         if files.get(key).map_err(failed(path))?.is_none() {
@@ -215,6 +219,12 @@ pub(crate) fn check(path: &Path) -> Result<(), ControlError> {
         Some(synced) if found < synced => damaged(format!("it has only {found} of {synced} synced writes")),
         Some(_) | None => Ok(()),
     }
+}
+
+fn read_only(path: &Path) -> Result<DB, ControlError> {
+    let mut options = options();
+    options.create_if_missing(false);
+    DB::open_for_read_only(&options, path, false).map_err(failed(path))
 }
 
 /// The synced batches whose successor is not in the database; none if only earlier releases have written to it.

@@ -45,7 +45,7 @@ pub use control::{Control, ControlConfig};
 pub use error::{ControlError, HandoverError, ProposeError};
 pub use leadership::Leadership;
 pub use log_store::DurableState;
-pub use offline::{check_log, read_state};
+pub use offline::{check_log, peek_state, read_state};
 pub use peer_filter::PeerFilter;
 pub use recall::RecallProof;
 pub use service::RaftService;

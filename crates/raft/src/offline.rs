@@ -1,4 +1,4 @@
-//! Reads the cluster state of a node that does not run.
+//! Reads the cluster state from the files of a node.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use understudy_rules::state::command::apply;
 use understudy_types::data_dir::RAFT;
 use understudy_types::{NodeId, WatchExt};
 
-use crate::database::{COMMITTED_KEY, Database, entries_end, entry_key};
+use crate::database::{COMMITTED_KEY, Database, DatabaseError, entries_end, entry_key};
 use crate::error::ControlError;
 use crate::state_machine::StateMachine;
 use crate::wire::{Entry, LogId};
@@ -25,7 +25,26 @@ pub fn check_log(data_dir: &Path) -> Result<(), ControlError> {
 pub fn read_state(data_dir: &Path, node: NodeId) -> Result<ClusterState, ControlError> {
     let path = data_dir.join(RAFT);
     let (database, closed) = Database::open(&path, node)?;
-    let failed = |error: String| ControlError::Open { path: path.clone(), why: error };
+    let state = replay(&database, &path);
+    drop(database);
+    // RocksDB aborts a process that ends before the database is closed.
+    while closed.has_changed().is_ok() {
+        std::thread::sleep(CLOSE_POLL);
+    }
+    state
+}
+
+/// Like [`read_state`], but changes nothing, so the node may be running. `None` if the node has no Raft log.
+pub fn peek_state(data_dir: &Path) -> Result<Option<ClusterState>, ControlError> {
+    let path = data_dir.join(RAFT);
+    // Even a read-only open would create the directory.
+    if !path.try_exists().map_err(|error| ControlError::Open { path: path.clone(), why: error.to_string() })? {
+        return Ok(None);
+    }
+    replay(&Database::open_read_only(&path)?, &path).map(Some)
+}
+
+fn replay(database: &Database, path: &Path) -> Result<ClusterState, ControlError> {
     let read = || {
         let (_machine, applied) = StateMachine::open(database.clone())?;
         let applied = applied.get();
@@ -37,13 +56,7 @@ pub fn read_state(data_dir: &Path, node: NodeId) -> Result<ClusterState, Control
                 apply(&mut state, &command);
             }
         }
-        Ok::<_, crate::database::DatabaseError>(state)
+        Ok::<_, DatabaseError>(state)
     };
-    let state = read().map_err(|error| failed(error.to_string()));
-    drop(database);
-    // RocksDB aborts a process that ends before the database is closed.
-    while closed.has_changed().is_ok() {
-        std::thread::sleep(CLOSE_POLL);
-    }
-    state
+    read().map_err(|error| ControlError::Open { path: path.to_owned(), why: error.to_string() })
 }

@@ -16,12 +16,14 @@ mod origin;
 mod paths;
 mod permissions;
 mod running;
+mod start;
 mod table;
 mod tls;
 mod values;
 
 use std::path::PathBuf;
 
+use understudy_member::exposure::Unprotected;
 use understudy_net::tls::TlsMode;
 use understudy_rules::settings::{self, SettingError, Settings};
 use understudy_types::limits::MEMBERS_MAX;
@@ -37,6 +39,7 @@ pub use origin::{Origin, flag, variable};
 pub use paths::{directory_repository, expand_home, repository};
 pub use permissions::check_permissions;
 pub(crate) use running::RunningConfig;
+pub use start::check_start;
 pub use table::{SERVER_SETTINGS, ServerConfig, ServerKind, ServerSetting};
 pub use tls::find_certificates;
 pub use understudy_telemetry::LogFormat;
@@ -135,6 +138,8 @@ pub enum ConfigError {
     Setting(#[from] SettingError),
     #[error(transparent)]
     Tls(#[from] understudy_net::tls::TlsError),
+    #[error(transparent)]
+    Unprotected(#[from] Unprotected),
     #[error("cannot read the configuration file {}: {why}", .path.display())]
     File { path: PathBuf, why: String },
     #[error("the server's user {user} cannot {verb} {what}; change its owner or mode, or that of a directory above it")]

@@ -31,6 +31,14 @@ async fn restart_with(cluster: &mut Cluster, flags: &[&str]) -> Result<()> {
     cluster.start_node("n1")
 }
 
+/// Whether `config check` lets the running n1 open its client port without a consent.
+async fn passes_check_beyond_loopback(cluster: &Cluster) -> Result<bool> {
+    let file = cluster.dir().join("exposed.toml");
+    std::fs::write(&file, format!("data_dir = {:?}\nlisten = '0.0.0.0:7400'", cluster.data_dir("n1")))?;
+    let output = Command::new(server_binary()?).args(["config", "check"]).arg(file).output().await?;
+    Ok(output.status.success())
+}
+
 /// n1 alone, and n2, which can join.
 fn sole_member() -> Options {
     Options { names: vec!["n1".to_owned(), "n2".to_owned()], joining: vec!["n2".to_owned()], ..Options::default() }
@@ -86,7 +94,9 @@ async fn a_late_initial_admin_is_the_only_user_and_a_sole_member_refuses_peers()
     understudy(&cluster, "--user root user add root --role admin").await?;
     understudy(&cluster, "--user root access enable").await?;
     understudy(&cluster, "--user stranger get order").await?;
+    ensure!(passes_check_beyond_loopback(&cluster).await?);
     understudy(&cluster, "--user root access disable").await?;
+    ensure!(!passes_check_beyond_loopback(&cluster).await?);
     understudy(&cluster, "get order").await?;
     cluster.finish().await
 }

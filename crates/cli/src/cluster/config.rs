@@ -8,11 +8,12 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use understudy_api::v1;
 use understudy_client::{Client, ClientError};
-use understudy_server::config::{CheckedConfig, check_file, check_permissions};
+use understudy_server::config::{CheckedConfig, check_permissions, check_start};
 
 use crate::args::parse_assignment;
 use crate::exit::Exit;
 use crate::output::{Printer, Report, Table, fields, one_line, yes_or_no};
+use crate::server::environment;
 
 #[derive(Debug, Args)]
 pub struct ConfigArgs {
@@ -101,7 +102,7 @@ async fn set(client: &Client, request: v1::SetSettingsRequest) -> anyhow::Result
 }
 
 fn check(printer: Printer, file: &Path) -> anyhow::Result<Report> {
-    let mut checked = check_file(file);
+    let mut checked = check_start(file, environment());
     // A pipe can be read only once.
     if file.is_file() {
         check_permissions(file, &mut checked);

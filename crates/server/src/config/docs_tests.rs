@@ -105,6 +105,10 @@ fn the_examples_in_the_documentation_are_valid() {
         assert_eq!(errors, [], "{example}");
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), example).expect("written");
-        assert_eq!(super::check_file(file.path()), super::CheckedConfig::default(), "{example}");
+        let mut checked = super::check_file(file.path());
+        // The certificates do not exist here.
+        checked.errors.retain(|error| !matches!(error, super::ConfigError::Tls(_)));
+        assert_eq!(checked, super::CheckedConfig::default(), "{example}");
+        assert!(!example.contains("allow_open"), "examples get copied: {example}");
     }
 }

@@ -89,9 +89,17 @@ pub struct CheckedConfig {
 pub fn check_file(path: &Path) -> CheckedConfig {
     let sources = Sources { file: Some(path.to_owned()), ..Sources::default() };
     let mut checked = CheckedConfig::default();
-    let mut given = merge_sources(&sources, &mut checked);
+    let given = merge_sources(&sources, &mut checked);
+    check_values(sources, given, checked)
+}
+
+/// Adds the errors and warnings of the `given` values to `checked`.
+pub(super) fn check_values(
+    sources: Sources,
+    mut given: BTreeMap<String, GivenValue>,
+    mut checked: CheckedConfig,
+) -> CheckedConfig {
     let tls = super::tls::check_given(&given);
-    let assumed = |text: String| GivenValue { text, origin: Origin::Default };
     given.entry("data_dir".to_owned()).or_insert_with(|| assumed(".".to_owned()));
     // The initial cluster is checked against this node. If the file does not name the node, assume the first member.
     let first = given.get("initial_cluster").and_then(|members| parse_member(members.text.split(',').next()?).ok());
@@ -106,6 +114,11 @@ pub fn check_file(path: &Path) -> CheckedConfig {
     errors.retain(|error| !matches!(error, ConfigError::Missing { .. }));
     errors.extend(tls.err());
     CheckedConfig { errors, warnings: checked.warnings }
+}
+
+/// Stands for a value that a flag may give.
+pub(super) fn assumed(text: String) -> GivenValue {
+    GivenValue { text, origin: Origin::Default }
 }
 
 /// Finds variables that look like a misspelt setting. Returns each name with the probable intended one. This is only
@@ -189,27 +202,36 @@ fn assemble(
     given: BTreeMap<String, GivenValue>,
     mut errors: Vec<ConfigError>,
 ) -> Result<ServerConfig, ConfigErrors> {
-    match ServerConfig::parse(sources, given, &mut errors) {
-        Some(mut config) if errors.is_empty() => {
-            if config.advertise.is_empty() {
-                config.advertise = config.listen.to_string();
-            }
-            if config.peer_advertise.is_empty() {
-                let listed = config.initial_cluster.iter().find(|(name, _)| *name == config.name);
-                config.peer_advertise =
-                    listed.map_or_else(|| config.peer_listen.to_string(), |(_, address)| address.clone());
-            }
-            if let Some(listen) = config.etcd_listen.as_ref().filter(|_| config.etcd_advertise.is_empty()) {
-                config.etcd_advertise = listen.on_host_of(&config.advertise);
-            }
-            if config.tls_cert.is_some() {
-                config.tls_mode.get_or_insert(TlsMode::Require);
-            }
+    match parse(sources, given, &mut errors) {
+        Some(config) if errors.is_empty() => {
             config.check().map_err(|error| ConfigErrors(vec![error]))?;
             Ok(config)
         }
         Some(_) | None => Err(ConfigErrors(errors)),
     }
+}
+
+/// Parses the given values, and adds the defaults that depend on other settings.
+pub(super) fn parse(
+    sources: Sources,
+    given: BTreeMap<String, GivenValue>,
+    errors: &mut Vec<ConfigError>,
+) -> Option<ServerConfig> {
+    let mut config = ServerConfig::parse(sources, given, errors)?;
+    if config.advertise.is_empty() {
+        config.advertise = config.listen.to_string();
+    }
+    if config.peer_advertise.is_empty() {
+        let listed = config.initial_cluster.iter().find(|(name, _)| *name == config.name);
+        config.peer_advertise = listed.map_or_else(|| config.peer_listen.to_string(), |(_, address)| address.clone());
+    }
+    if let Some(listen) = config.etcd_listen.as_ref().filter(|_| config.etcd_advertise.is_empty()) {
+        config.etcd_advertise = listen.on_host_of(&config.advertise);
+    }
+    if config.tls_cert.is_some() {
+        config.tls_mode.get_or_insert(TlsMode::Require);
+    }
+    Some(config)
 }
 
 #[cfg(test)]
