@@ -156,9 +156,13 @@ fn encoded(message: impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
+/// The start and the end of a range, and the key after which its scan begins.
+pub(crate) type Bounds<'py> = [Bound<'py, pyo3::types::PyBytes>; 3];
+
 /// A limit of zero means none.
-pub(crate) fn scan_of(start: &[u8], end: &[u8], limit: u64, reverse: bool) -> Scan {
-    let scan = Scan::range(copied(start), copied(end)).limit(limit);
+pub(crate) fn scan_of(bounds: Bounds<'_>, limit: u64, reverse: bool) -> Scan {
+    let [start, end, after] = bounds.map(|key| copied(key.as_bytes()));
+    let scan = Scan::range(start, end).after(after).limit(limit);
     if reverse { scan.reverse() } else { scan }
 }
 
@@ -217,15 +221,14 @@ impl Core {
 
     fn scan(
         &self,
-        start: &[u8],
-        end: &[u8],
+        bounds: Bounds<'_>,
         limit: u64,
         reverse: bool,
         keys_only: bool,
         reading: &Reading,
     ) -> PyResult<Call> {
         let (engine, session) = self.session(reading.timeout)?;
-        let scan = scan_of(start, end, limit, reverse);
+        let scan = scan_of(bounds, limit, reverse);
         let scan = if keys_only { scan.keys_only() } else { scan };
         let options = reading.options;
         Ok(Call::new(engine.clone(), async move { Feed::of_scan(engine, session.scan_with(scan, options).await?) }))

@@ -11,7 +11,7 @@ use understudy_client::{Error, Run, TransactOptions, v1};
 
 use crate::call::Call;
 use crate::convert::{Native, copied, decoded};
-use crate::core::scan_of;
+use crate::core::{Bounds, scan_of};
 use crate::engine::Engine;
 use crate::process::Local;
 
@@ -82,9 +82,9 @@ impl Runs {
         Ok(Call::new(engine, async move { shared.present().await?.run().get_many(keys).await }))
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], limit: u64, reverse: bool) -> PyResult<Call> {
+    fn scan(&self, bounds: Bounds<'_>, limit: u64, reverse: bool) -> PyResult<Call> {
         let (engine, shared) = self.0.get()?.clone();
-        let scan = scan_of(start, end, limit, reverse);
+        let scan = scan_of(bounds, limit, reverse);
         Ok(Call::new(engine, async move { shared.present().await?.run().scan(scan).await }))
     }
 

@@ -95,15 +95,19 @@ class Client:
         self,
         keys: Range,
         *,
+        after: Data | None = None,
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
         **options: Unpack[ReadOptions],
     ) -> Scan:
-        """Iterates over the entries in the byte order of their keys."""
-        _inputs.key_range(keys)
+        """Iterates over the entries in the byte order of their keys.
+
+        With `after`, it begins with the entry that follows this key in the order of the scan, and stays within `keys`.
+        """
+        bounds = _inputs.bounds(keys, after)
         most = _inputs.limit(limit)
-        call = self._core().scan(keys.start, keys.end, most, bool(reverse), bool(keys_only), self._reading(options))
+        call = self._core().scan(bounds, most, bool(reverse), bool(keys_only), self._reading(options))
         return Scan(self._wait, await self._wait(call))
 
     async def count(self, keys: Range, **options: Unpack[ReadOptions]) -> int:

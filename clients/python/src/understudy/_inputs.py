@@ -112,6 +112,11 @@ def key_range(given: Range) -> Range:
     return given
 
 
+def bounds(given: Range, after: Data | None) -> tuple[bytes, bytes, bytes]:
+    key_range(given)
+    return given.start, given.end, b"" if after is None else data("the key in after", after, KEY_BYTES_MAX)
+
+
 def typed(what: str, given: T, kind: type) -> T:
     """Protobuf takes None for a field that is not set, and some versions take a bool or a float for an int."""
     if not isinstance(given, kind) or isinstance(given, bool):

@@ -34,10 +34,12 @@ class Transaction:
         """The value with its version, lease and remaining time, for a key that this run has not written yet."""
         return await self._wait(self._open().get_entry(_inputs.key(key)))
 
-    async def scan(self, keys: Range, *, limit: int | None = None, reverse: bool = False) -> list[tuple[bytes, bytes]]:
+    async def scan(
+        self, keys: Range, *, after: Data | None = None, limit: int | None = None, reverse: bool = False
+    ) -> list[tuple[bytes, bytes]]:
         """Returns keys and values. The primary walks the range again for the commit, so keep it short."""
-        _inputs.key_range(keys)
-        return await self._wait(self._open().scan(keys.start, keys.end, _inputs.limit(limit), bool(reverse)))
+        bounds = _inputs.bounds(keys, after)
+        return await self._wait(self._open().scan(bounds, _inputs.limit(limit), bool(reverse)))
 
     def put(
         self,

@@ -43,6 +43,8 @@ pub struct Scan {
     pub(crate) reverse: bool,
     pub(crate) keys_only: bool,
     pub(crate) options: ReadOptions,
+    /// The range before [`Scan::after`] has cut it, and that key, for a later change of the direction.
+    pub(crate) uncut: Option<Box<[Bytes; 3]>>,
 }
 
 impl Scan {
@@ -81,6 +83,30 @@ impl Scan {
     /// Begins with the last key of the range.
     pub fn reverse(mut self) -> Self {
         self.reverse = true;
+        let Some(uncut) = self.uncut.take() else { return self };
+        let [start, end, key] = *uncut;
+        Self { start, end, ..self }.after(key)
+    }
+
+    /// Begins with the entry that follows `key` in the order of the scan. It never leaves the range, so the key may be a cursor
+    /// from a browser. An empty key changes nothing.
+    pub fn after(mut self, key: impl Into<Bytes>) -> Self {
+        let key = key.into();
+        if key.is_empty() {
+            return self;
+        }
+
+        let (start, end) = self.uncut.take().map_or((self.start, self.end), |uncut| {
+            let [start, end, _] = *uncut;
+            (start, end)
+        });
+        let below_end = |key: Bytes| if end.is_empty() { key } else { key.min(end.clone()) };
+        (self.start, self.end) = match after_key(&key) {
+            _ if self.reverse => (start.clone(), below_end(key.clone()).max(start.clone())),
+            next if next.is_empty() => (below_end(key.clone()), below_end(key.clone())),
+            next => (below_end(next).max(start.clone()), end.clone()),
+        };
+        self.uncut = Some(Box::new([start, end, key]));
         self
     }
 
@@ -368,4 +394,29 @@ fn ended_early(why: &str) -> Error {
 
 fn idle() -> Status {
     Status::unavailable(format!("the node sent nothing for {} s", IDLE_MAX.as_secs()))
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_types::limits::KEY_BYTES_MAX;
+
+    use super::*;
+
+    #[test]
+    fn a_scan_after_a_key_has_the_later_keys_of_its_range() {
+        let keys: Vec<Bytes> = ["a", "b", "b\0", "c", "d", "e"].map(Bytes::from).into();
+        let keys = [keys, vec![vec![u8::MAX; KEY_BYTES_MAX].into()]].concat();
+        for scan in [Scan::all(), Scan::range("b", "d"), Scan::range("c", ""), Scan::range("", "c")] {
+            assert_eq!(scan.clone().after(""), scan);
+            for cursor in &keys {
+                let forward = scan.clone().after(cursor.clone());
+                let reverse = scan.clone().reverse().after(cursor.clone());
+                assert_eq!(forward.clone().reverse(), reverse);
+                for key in &keys {
+                    assert_eq!(forward.contains(key), scan.contains(key) && key > cursor);
+                    assert_eq!(reverse.contains(key), scan.contains(key) && key < cursor);
+                }
+            }
+        }
+    }
 }
