@@ -1,4 +1,4 @@
-"""Fixtures, which pytest finds automatically. Each test gets new servers, and `UNDERSTUDY_ENDPOINTS` names them."""
+"""Fixtures, which pytest finds automatically. They start new servers, and `UNDERSTUDY_ENDPOINTS` names them."""
 
 from collections.abc import Iterator
 
@@ -8,6 +8,7 @@ from . import _isolation as isolation
 from .testing import Cluster
 
 _CREDENTIALS = ("CLIENT_CA", "TLS_CA", "CLIENT_CERT", "CLIENT_KEY", "USER", "TOKEN")
+_FIXTURES = {"understudy_server", "understudy_cluster", "understudy_session_server", "understudy_session_cluster"}
 
 
 @pytest.fixture
@@ -22,11 +23,25 @@ def understudy_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     yield from _run(3, monkeypatch)
 
 
+@pytest.fixture(scope="session")
+def understudy_session_server() -> Iterator[Cluster]:
+    """Like `understudy_server`, but all tests share the node and its data."""
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        yield from _run(1, monkeypatch)
+
+
+@pytest.fixture(scope="session")
+def understudy_session_cluster() -> Iterator[Cluster]:
+    """Like `understudy_cluster`, but all tests share the nodes and their data."""
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        yield from _run(3, monkeypatch)
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Also isolates the fixtures of a test that begin before its cluster, and end after it."""
     names = getattr(item, "fixturenames", ())
-    isolation.is_enforced = "understudy_server" in names or "understudy_cluster" in names
+    isolation.is_enforced = not _FIXTURES.isdisjoint(names)
     yield
     isolation.is_enforced = False
 
