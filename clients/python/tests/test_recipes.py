@@ -4,14 +4,15 @@ import re
 from types import SimpleNamespace
 
 import pytest
-from support import ROOT
+from support import ROOT, until
 
 from understudy import prefix
 from understudy.tuples import pack
+from understudy.tuples import range as under
 
 
-class DiedError(Exception):
-    pass
+class DiedError(BaseException):
+    """No recipe catches it."""
 
 
 @pytest.fixture
@@ -25,6 +26,15 @@ def recipes(db):
 
 def add(db, recipes, email, city):
     return db.transact(lambda tx: recipes.add_user(tx, email, city))
+
+
+def test_the_program_of_the_readme_sells_the_last_item_once(db):
+    db.put("stock", "1")
+    for _ in range(2):
+        page = {}
+        exec(re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[1], page)
+        page["db"].close()
+    assert db.get_many(["stock", "sold", "session/ann"]) == [b"0", b"1", b"cart 7"]
 
 
 def test_the_indexes_are_unique_and_find_by_city(db, recipes):
@@ -54,6 +64,39 @@ def test_the_queue_delivers_again_only_after_its_worker_has_died(db, recipes):
     recipes.work_off(lambda _: db.put(pack(("job", 3)), "again"))
     recipes.work_off(handled.append)
     assert handled[2:] == [b"again"]
+
+
+def test_a_job_that_fails_waits_holds_up_no_other_and_is_set_aside(db, recipes):
+    tried = []
+
+    def handle(job):
+        tried.append(job)
+        assert job != b"bad"
+
+    for number, job in enumerate(("bad", "good")):
+        db.put(pack(("job", number)), job)
+    recipes.work_off(handle, delay=3600)
+    recipes.work_off(handle)
+    assert tried == [b"bad", b"good"]
+
+    db.delete(under(("claim",)))
+    until(lambda: recipes.work_off(handle, attempts=2, delay=1) or not db.count(under(("job",))))
+    assert tried[2:] == [b"bad"]
+    assert [entry.value for entry in db.scan(prefix(""))] == [b"bad"]
+    assert db.count(under(("failed",))) == 1
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_scan_after_a_key_stays_within_its_range(db, reverse):
+    keys = sorted([b"a", b"b/1", b"b/2", b"b/3", b"c"], reverse=reverse)
+    for key in keys:
+        db.put(key, "")
+    for place, cursor in enumerate([b"", *keys]):
+        expected = [key for key in keys[place:] if key.startswith(b"b/")]
+        options = {"after": cursor, "reverse": reverse}
+        assert [entry.key for entry in db.scan(prefix("b/"), **options)] == expected
+        pairs = db.transact(lambda tx, options=options: tx.scan(prefix("b/"), **options))
+        assert [key for key, _ in pairs] == expected
 
 
 def test_the_outbox_repeats_only_what_was_not_sent(db, recipes):

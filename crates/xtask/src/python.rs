@@ -11,7 +11,7 @@ use crate::{cargo, files, licenses};
 
 const REQUIREMENTS: &str = "requirements-dev.txt";
 /// What the tests of the client need. The pinned versions may have no wheels for the oldest or the newest Python.
-const TEST_REQUIREMENTS: [&str; 2] = ["gevent", "pytest"];
+const TEST_REQUIREMENTS: [&str; 4] = ["flask", "gevent", "gunicorn", "pytest"];
 pub const OLDEST: &str = "3.10";
 pub const NEWEST: &str = "3.15";
 const PIP_INSTALL: [&str; 3] = ["install", "--quiet", "--disable-pip-version-check"];
