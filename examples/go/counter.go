@@ -1,6 +1,10 @@
 // Increments a counter exactly once for each line of the input, and prints the new value.
 //
-// Usage: go run . HOST:PORT,HOST:PORT,HOST:PORT, after generating the stubs as docs/guide/grpc.md shows.
+// With protoc, protoc-gen-go and protoc-gen-go-grpc installed, run this in its directory:
+//
+//	protoc -I ../../proto --go_out=. --go-grpc_out=. understudy/v1/kv.proto
+//	go mod tidy
+//	go run . HOST:PORT,HOST:PORT,HOST:PORT
 package main
 
 import (
@@ -16,7 +20,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
-	pb "understudy/v1"
+	pb "counter/understudy/v1"
 )
 
 // A client stays with one node until a call fails there. Each node forwards to the primary.

@@ -26,7 +26,7 @@ pub fn build_example() -> Result<PathBuf> {
     }
 
     let dir = tools_dir().join("go");
-    let stubs = dir.join("src");
+    let stubs = dir.join("src/counter");
     std::fs::create_dir_all(&stubs)?;
     let mut protoc = Command::new("protoc");
     protoc.args(["go", "go-grpc"].map(|plugin| format!("--{plugin}_out={}", stubs.display())));
