@@ -130,6 +130,8 @@ async fn a_load_sets_the_remaining_times_of_a_dump() -> Result<()> {
     };
     assert_eq!(load(&dump, &["--prefix", "copy/"]).await?, json!([3, 0]));
     assert_eq!(content(&client, "copy/a/").await?, ["leased=leased hour", "plain=plain never", "ttl=ttl hour"]);
+    load(&at(&cluster, &["scan", "--prefix", "a/", "-o", "json"]).await?, &["--prefix", "scanned/"]).await?;
+    assert_eq!(content(&client, "scanned/a/").await?, ["leased=leased hour", "plain=plain never", "ttl=ttl hour"]);
 
     let twice = r#"{"key":"a","value":"1","ttl_ms":3600000} {"key":"a","value":"2"}
                    {"key":"b","value":"1"} {"key":"b","value":"2","ttl_ms":3600000}"#;

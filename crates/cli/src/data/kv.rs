@@ -7,6 +7,7 @@ pub mod range;
 
 use std::io::{IsTerminal, Read as _, stdout};
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use serde_json::{Map, Value, json};
 use understudy_api::convert::escape;
 use understudy_api::error::RpcError;
 use understudy_client::{
-    Client, ClientError, Commit, Compare, Entry, Keys, PutStep, ReadOptions, Reason, Relation, Scan, Step, Txn,
+    Client, ClientError, Commit, Compare, Entry, Item, Keys, PutStep, ReadOptions, Reason, Relation, Scan, Step, Txn,
 };
 use understudy_types::limits::VALUE_BYTES_MAX;
 use understudy_types::text::{is_plain_ascii, one_line};
@@ -23,6 +24,7 @@ use self::args::{CommitArgs, DeleteArgs, GetArgs, PutArgs, ScanArgs};
 use self::item::{info_json, info_text};
 use self::outcome::{already_text, commit_report, span_text, write_report};
 use crate::args::{KeyArgs, RangeArgs};
+use crate::data::dump::format::ttl_ms;
 use crate::data::txn;
 use crate::data::undo::advice::{SEPARATE_ATTEMPTS, UndoAdvice};
 use crate::exit::{Exit, UsageError, repeatable};
@@ -251,10 +253,11 @@ pub async fn scan(client: &Client, printer: Printer, has_timeout: bool, mut args
     // Other programs may process the keys, so they are only truncated on a terminal.
     let key_chars_max = if is_terminal { KEY_CHARS_MAX } else { usize::MAX };
     let mut rows: Vec<Entry> = Vec::new();
+    let mut ttls: Vec<Option<Duration>> = Vec::new();
     let mut first = true;
     let mut batch = printer.batch();
     loop {
-        let entry = scan.next().await;
+        let entry = scan.next_item().await;
         let ended = !matches!(entry, Some(Ok(_)));
         if ended || rows.len() == ROWS_MAX {
             let mut unprintable = None;
@@ -266,7 +269,7 @@ pub async fn scan(client: &Client, printer: Printer, has_timeout: bool, mut args
                 unprintable = rows.iter().find(|entry| !add_key_line(&mut text, &entry.key, is_hex, is_terminal));
                 text
             };
-            batch.add_all(text, rows.iter().map(|entry| entry_json(entry, !args.keys_only)));
+            batch.add_all(text, rows.iter().zip(&ttls).map(|(entry, ttl)| entry_json(entry, *ttl, !args.keys_only)));
             batch.print()?;
             if let Some(entry) = unprintable {
                 anyhow::bail!(
@@ -277,11 +280,11 @@ pub async fn scan(client: &Client, printer: Printer, has_timeout: bool, mut args
             }
             first = false;
             rows.clear();
+            ttls.clear();
         }
-        match entry {
-            Some(entry) => rows.push(entry?),
-            None => return Ok(Report::empty()),
-        }
+        let Some(Item { key, value, version, info, .. }) = entry.transpose()? else { return Ok(Report::empty()) };
+        rows.push(Entry { key, value, version });
+        ttls.push(info.and_then(|info| info.ttl));
     }
 }
 
@@ -334,13 +337,14 @@ fn rows_text(rows: &[Entry], has_header: bool, key_chars_max: usize) -> String {
     if has_header { text } else { text.split_once('\n').map_or("", |(_, body)| body).to_owned() }
 }
 
-fn entry_json(entry: &Entry, has_value: bool) -> Value {
+fn entry_json(entry: &Entry, ttl: Option<Duration>, has_value: bool) -> Value {
     let mut object = Map::new();
     insert_bytes(&mut object, "key", &entry.key);
     if has_value {
         insert_bytes(&mut object, "value", &entry.value);
     }
     object.insert("version".to_owned(), json!(JsonPosition::from(entry.version)));
+    object.extend(ttl.map(|ttl| ("ttl_ms".to_owned(), ttl_ms(ttl).into())));
     object.into()
 }
 

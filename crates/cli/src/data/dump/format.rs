@@ -68,14 +68,19 @@ impl Record<String> {
 pub struct ExpiringRecord<'a> {
     #[serde(flatten)]
     record: Record<&'a str>,
-    ttl_ms: u128,
+    ttl_ms: u64,
 }
 
 impl<'a> ExpiringRecord<'a> {
-    /// The time is rounded up to a TTL that a load accepts: a key may still exist when none of it remains.
     pub fn new(record: Record<&'a str>, remaining: Duration) -> Self {
-        Self { record, ttl_ms: remaining.as_nanos().div_ceil(1_000_000).clamp(1, TTL_MAX.as_millis()) }
+        Self { record, ttl_ms: ttl_ms(remaining) }
     }
+}
+
+/// The time is rounded up to a TTL that a load accepts: a key may still exist when none of it remains.
+pub fn ttl_ms(remaining: Duration) -> u64 {
+    let rounded = remaining.as_nanos().div_ceil(1_000_000).clamp(1, TTL_MAX.as_millis());
+    u64::try_from(rounded).expect("at most 100 years")
 }
 
 /// Reads the JSON text of the field `ttl_ms`.

@@ -18,13 +18,16 @@ pub struct LoadArgs {
     pub format: Format,
     #[command(flatten)]
     pub encodings: Encodings,
+    /// Load what is refused otherwise, because it may not be what the source had; comma separated
+    #[arg(long, value_enum, value_name = "WHAT", value_delimiter = ',')]
+    pub allow: Vec<Risk>,
     /// Prefix of every key; {pass} is replaced by the number of the pass, {file} by the name of the file
     #[arg(long, default_value = "")]
     pub prefix: String,
     /// Maximum number of parallel commits
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub in_flight: u16,
-    /// Records per commit [default: up to 1000, as many as have arrived]
+    /// Records per commit; a batch that is too large is refused [default: up to 1000, as many as have arrived]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub batch: Option<u32>,
     /// Skip keys that exist already, instead of overwriting their values
@@ -57,6 +60,12 @@ Formats:
 
 A record with ttl_ms expires that many milliseconds after it is loaded.
 
+Values of --allow:
+  lost-expiry    keys with a lease of etcd or a session of Consul never expire
+  empty-values   NULL of psql, and the keys of etcdctl --keys-only, get an empty value
+  incomplete     the output of etcdctl --limit, and a last row of psql without its line end
+  header-rows    a row that looks like a header is a record
+
 Use key_base64 or value_base64 for bytes that are not text. A file may be UTF-8 or UTF-16, and compressed by gzip,
 zstd or zip. Dumps and compressed files are checked before anything is loaded, or at their end if they come through a pipe.
 
@@ -82,4 +91,13 @@ pub enum Format {
     Psql,
     PsqlCsv,
     Consul,
+}
+
+/// A way in which the loaded records may differ from what their source had.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Risk {
+    LostExpiry,
+    EmptyValues,
+    Incomplete,
+    HeaderRows,
 }

@@ -11,6 +11,7 @@ use understudy_types::text::shown;
 
 use crate::data::dump::format::{Record, parse_ttl};
 use crate::data::load::LoadError;
+use crate::data::load::args::Risk;
 pub use crate::data::load::csv::rows::{Dialect, Style};
 use crate::data::load::csv::rows::{Row, Rows};
 use crate::data::load::encoding::Base64Parts;
@@ -167,7 +168,7 @@ impl Csv {
     }
 
     fn next_record(&mut self, input: &mut Input) -> Result<Option<ParsedRecord>, LoadError> {
-        while let Some(Row { line, cells, begins_file }) = self.rows.next(input)? {
+        while let Some(Row { line, cells, nulls, begins_file }) = self.rows.next(input)? {
             if !self.has_header && cells.len() != self.columns.cells {
                 let what = "without a header that names key and value, a row needs exactly two cells and the default separator";
                 return Err(input.malformed(line, what));
@@ -188,7 +189,8 @@ impl Csv {
                     self.columns = Columns::new(input, &cells, line)?;
                     continue;
                 }
-                input.warn(line, "this row looks like a header, and is loaded as a record");
+                let what = "this row looks like a header; if files were joined, load them one by one";
+                input.check_allowed(Risk::HeaderRows, what).map_err(|what| input.malformed(line, what))?;
             } else if begins_file && self.is_named {
                 let what = "the row begins with a byte order mark, but is no header; remove the mark, or put its cell in quotes";
                 return Err(input.malformed(line, what));
@@ -197,6 +199,11 @@ impl Csv {
                     line,
                     "a byte order mark at the start of a row is dropped; to keep it, put its cell in quotes",
                 );
+            }
+
+            if nulls.contains(&self.columns.key.index) || nulls.contains(&self.columns.value.index) {
+                let what = "the key or the value is NULL, and would be loaded as an empty text; leave such rows out";
+                input.check_allowed(Risk::EmptyValues, what).map_err(|what| input.malformed(line, what))?;
             }
 
             let (key, value) = self.columns.record(&cells).map_err(|what| input.malformed(line, what))?;

@@ -49,6 +49,20 @@ impl Encodings {
         Ok(())
     }
 
+    /// Refuses a cell of a table that looks like a binary column of PostgreSQL, unless a flag says what it is.
+    pub fn check_bytea(self, record: &ParsedRecord, decoded: Base64Parts) -> Result<(), String> {
+        let parts = [
+            ("key", self.key_encoding.is_some() || decoded.key, &record.key[..]),
+            ("value", self.value_encoding.is_some() || decoded.value, &record.value[..]),
+        ];
+        match parts.into_iter().find(|(_, is_known, text)| !is_known && looks_like_bytea(text)) {
+            Some((name, ..)) => Err(format!(
+                "the {name} looks like PostgreSQL's bytea; give --{name}-encoding bytea to decode it, or text to keep it"
+            )),
+            None => Ok(()),
+        }
+    }
+
     /// Names the flag for a key or value that looks encoded, unless that flag is given.
     pub fn warn(self, record: &ParsedRecord, input: &mut Input) {
         let parts = [("key", self.key_encoding, &record.key[..]), ("value", self.value_encoding, &record.value[..])];

@@ -3,8 +3,11 @@
 use std::io::{self, ErrorKind, Read};
 use std::sync::Arc;
 
+use clap::ValueEnum;
+
 use crate::data::file::unpack;
 use crate::data::load::LoadError;
+use crate::data::load::args::Risk;
 use crate::data::load::utf16::to_utf8;
 
 /// The maximum size of the text of a record in bytes. A value of 4 MiB has 24 MiB if every byte is escaped as `\u00XX`.
@@ -30,6 +33,7 @@ pub struct Input {
     /// Every warning with the line of its first occurrence. The first `warnings_taken` are reported already.
     warnings: Vec<(u64, String)>,
     warnings_taken: usize,
+    pub allowed: Vec<Risk>,
 }
 
 pub fn is_line_end(byte: u8) -> bool {
@@ -52,6 +56,7 @@ impl Input {
             after_cr: false,
             warnings: Vec::new(),
             warnings_taken: 0,
+            allowed: Vec::new(),
         };
         input.skip_byte_order_mark()?;
         Ok(input)
@@ -212,6 +217,15 @@ impl Input {
 
     pub fn unknown_format(&self, cause: String) -> LoadError {
         LoadError::UnknownFormat { file: self.file.to_string(), cause }
+    }
+
+    /// Unless the user has allowed the `risk`, the error is `what` with the flag that does so.
+    pub fn check_allowed(&self, risk: Risk, what: &str) -> Result<(), String> {
+        if self.allowed.contains(&risk) {
+            return Ok(());
+        }
+        let value = risk.to_possible_value().expect("no value is hidden");
+        Err(format!("{what}, or give --allow {}", value.get_name()))
     }
 
     /// Notes a warning, unless this input had it before. `what` must not differ from record to record.

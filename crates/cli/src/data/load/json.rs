@@ -16,9 +16,9 @@ use understudy_types::text::shown;
 
 use crate::data::dump::format::{FORMAT, Header, Trailer};
 use crate::data::load::LoadError;
-use crate::data::load::args::Format;
+use crate::data::load::args::{Format, Risk};
 use crate::data::load::encoding::Base64Parts;
-use crate::data::load::input::Input;
+use crate::data::load::input::{Input, RECORD_BYTES_MAX};
 use crate::data::load::json::record::{Fields, Pair, parse};
 use crate::data::load::json::scanner::{Object, Scanner, TextPosition, compact, expected};
 use crate::data::load::source::ParsedRecord;
@@ -32,6 +32,8 @@ pub struct Json {
     /// The arrays that are open. The inner one is etcdctl's, which may be an element of the outer one.
     array: Option<List>,
     etcd_records: Option<List>,
+    /// Some key of the current output of etcdctl is known to have a value, so a missing one is empty.
+    has_etcd_values: bool,
     /// Where the last object begins.
     place: TextPosition,
     /// What was read of the current dump; `None` outside of dumps.
@@ -79,6 +81,22 @@ fn skip_space(input: &mut Input) -> Result<Option<u8>, LoadError> {
             return Ok(next);
         }
     }
+}
+
+/// Whether a value follows in the list of etcdctl. Keys are in base64, so they contain no quote and no bracket.
+fn etcd_value_follows(input: &mut Input) -> Result<bool, LoadError> {
+    const FIELD: &[u8] = b"\"value\"";
+    let mut from = 0;
+    while let Some(at) = input.find(from, RECORD_BYTES_MAX, |byte| matches!(byte, b'"' | b']'))? {
+        if input.ahead(at + 1)?[at] == b']' {
+            break;
+        }
+        if input.ahead(at + FIELD.len())?[at..].starts_with(FIELD) {
+            return Ok(true);
+        }
+        from = at + 1;
+    }
+    Ok(false)
 }
 
 impl Json {
@@ -175,18 +193,19 @@ impl Json {
     }
 
     /// Takes the fields before or after the records of etcdctl.
-    fn etcd_output(&mut self, object: &Object, input: &mut Input) -> Result<(), String> {
+    fn etcd_output(&mut self, object: &Object, input: &Input) -> Result<(), String> {
         if let Some((name, _)) = object.fields().find(|(name, _)| !matches!(*name, "header" | "count" | "more")) {
             return Err(format!("unknown field `{}`; expected the output of `etcdctl get -w json`", shown(name)));
         }
         if object.get("more") == Some("true") {
-            input.warn(self.place.line, "etcd has more keys than it printed; run etcdctl without --limit to get all");
+            input.check_allowed(Risk::Incomplete, "etcd has more keys than it printed; run etcdctl without --limit")?;
         }
+        self.has_etcd_values = false;
         self.etcd_records = object.opens_etcd_records.then(List::default);
         Ok(())
     }
 
-    fn etcd_record(&self, input: &mut Input) -> Result<Pair, LoadError> {
+    fn etcd_record(&mut self, input: &mut Input) -> Result<Pair, LoadError> {
         let object = Scanner::new(input).object()?;
         let pair = match object.opens_etcd_records {
             true => Err("unknown field `kvs`".to_owned()),
@@ -194,10 +213,20 @@ impl Json {
         };
         let pair = pair.map_err(|what| self.refuse(input, &what))?;
         if object.get("lease").is_some_and(|lease| lease.trim_matches('"') != "0") {
-            input.warn(self.place.line, "keys that have a lease in etcd are loaded without it, and never expire");
+            let what = "the key has a lease in etcd, and would never expire here; use `import etcd`";
+            input.check_allowed(Risk::LostExpiry, what).map_err(|what| self.refuse(input, &what))?;
         }
-        if object.get("value").is_none() {
-            input.warn(self.place.line, "keys without a value get an empty one; was etcdctl run with --keys-only?");
+
+        // etcdctl omits an empty value, so only the other keys tell that from --keys-only.
+        self.has_etcd_values |= object.get("value").is_some();
+        if !self.has_etcd_values {
+            let what = "no key has a value; run etcdctl without --keys-only";
+            if let Err(what) = input.check_allowed(Risk::EmptyValues, what) {
+                self.has_etcd_values = etcd_value_follows(input)?;
+                if !self.has_etcd_values {
+                    return Err(self.refuse(input, &what));
+                }
+            }
         }
         Ok(pair)
     }
@@ -213,8 +242,13 @@ impl Json {
             );
         }
         for (name, text) in object.fields() {
-            let is_lost = ["flags", "namespace", "partition", "session"].iter().any(|it| it.eq_ignore_ascii_case(name));
-            if is_lost && !matches!(text.trim_matches('"'), "" | "0" | "default") {
+            if matches!(text.trim_matches('"'), "" | "0" | "default" | "null") {
+                continue;
+            }
+            if name.eq_ignore_ascii_case("session") {
+                let what = "the key has a session in Consul, and would never expire here; leave it out";
+                input.check_allowed(Risk::LostExpiry, what)?;
+            } else if ["flags", "namespace", "partition"].iter().any(|it| it.eq_ignore_ascii_case(name)) {
                 input.warn(line, &format!("Consul's field {name} is not loaded"));
             }
         }

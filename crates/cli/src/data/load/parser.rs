@@ -41,6 +41,9 @@ impl Parser {
             Syntax::Csv(csv) => (true, csv.base64_parts()),
             Syntax::Empty | Syntax::Deb822(_) => (false, Base64Parts::default()),
         };
+        if let Syntax::Csv(_) = self.syntax {
+            self.encodings.check_bytea(&record, decoded).map_err(|what| self.refuse(record.line, &what))?;
+        }
         if may_be_encoded {
             self.encodings.warn(&record, &mut self.input);
         }

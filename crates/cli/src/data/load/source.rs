@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::mpsc;
-use understudy_types::limits::{self, BATCH_COMMITS_MAX, TXN_STEPS_MAX};
+use understudy_types::limits::{self, BATCH_COMMITS_MAX, COMMIT_BYTES_MAX, TXN_STEPS_MAX};
 
-use super::args::{Format, LoadArgs};
+use super::args::{Format, LoadArgs, Risk};
 use crate::data::load::LoadError;
 use crate::data::load::encoding::Encodings;
 use crate::data::load::input::Input;
@@ -26,8 +26,8 @@ use crate::data::load::parser::Parser;
 const BATCHES_PER_SECOND_MIN: usize = 100;
 /// A batch that is not full is sent when its input has paused for this long.
 const INPUT_PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
-/// The maximum size of a batch in bytes, unless it is a single record. A commit must fit into a WAL segment, which may be
-/// as small as 1 MiB.
+/// The maximum size of a batch in bytes, unless it is a single record or the user has chosen its size. A commit must fit
+/// into a WAL segment, which may be as small as 1 MiB.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 /// What a TTL adds to a commit, besides the key in the index of deadlines.
 const TTL_BYTES: usize = 128;
@@ -90,10 +90,11 @@ pub struct Source {
     files: Vec<PathBuf>,
     format: Format,
     encodings: Encodings,
+    allowed: Vec<Risk>,
     prefix: String,
     passes: u64,
     records_max: usize,
-    /// Whether the user has chosen the size of a batch, so that a pause of the input does not end it.
+    /// Whether the user has chosen the size of a batch, so that neither its bytes nor a pause of the input end it.
     has_fixed_batches: bool,
     if_absent: bool,
     /// The time between two records; zero for no limit.
@@ -125,6 +126,7 @@ impl Source {
             files: args.files.clone(),
             format: args.format,
             encodings: args.encodings,
+            allowed: args.allow.clone(),
             prefix: args.prefix.clone(),
             passes: if args.passes == 0 { u64::MAX } else { args.passes },
             records_max: args.batch.map_or(at_rate.clamp(1, BATCH_COMMITS_MAX), |batch| batch as usize),
@@ -165,7 +167,9 @@ impl Source {
             if is_stdin(path) { io::stdin().as_fd().try_clone_to_owned().map(File::from) } else { File::open(path) };
         let file = file.map_err(|source| LoadError::Io { what: "open", file: name.clone(), source })?;
         let counted = Counted { file, bytes_read: Arc::clone(bytes_read), has_ended: false, waiting };
-        Parser::new(self.format, self.encodings, Input::open(Box::new(counted), name.into())?)
+        let mut input = Input::open(Box::new(counted), name.into())?;
+        input.allowed.clone_from(&self.allowed);
+        Parser::new(self.format, self.encodings, input)
     }
 
     fn read(
@@ -215,7 +219,7 @@ impl Source {
             limits::check_commit(std::iter::once((&key[..], &parsed.value[..])))
                 .map_err(|error| parser.refuse(parsed.line, &error.to_string()))?;
             let ParsedRecord { value, ttl, line, .. } = parsed;
-            out.borrow_mut().push(Record { key: key.into(), value, ttl, file: Arc::clone(&name), line });
+            out.borrow_mut().push(Record { key: key.into(), value, ttl, file: Arc::clone(&name), line })?;
             records += 1;
         }
         if records == 0 {
@@ -263,6 +267,7 @@ impl Read for Counted {
 struct Batcher {
     sender: mpsc::Sender<Result<Batch, LoadError>>,
     records_max: usize,
+    has_fixed_batches: bool,
     if_absent: bool,
     interval: Duration,
     /// When the next batch may be sent.
@@ -273,12 +278,25 @@ struct Batcher {
 }
 
 impl Batcher {
-    fn push(&mut self, record: Record) {
+    /// Fails if a batch of the size that the user has chosen exceeds the limits of a commit. None of its records is sent then.
+    fn push(&mut self, record: Record) -> Result<(), LoadError> {
+        let bytes_max = if self.has_fixed_batches { COMMIT_BYTES_MAX } else { BATCH_BYTES_MAX };
         let (bytes, has_ttl) = (record.commit_bytes(), record.ttl.is_some());
         let is_alone = has_ttl && self.if_absent;
         let is_full = |open: &Batch| {
-            open.bytes + bytes > BATCH_BYTES_MAX || ((has_ttl || open.has_ttl) && open.records.len() >= TXN_STEPS_MAX)
+            open.bytes + bytes > bytes_max || ((has_ttl || open.has_ttl) && open.records.len() >= TXN_STEPS_MAX)
         };
+        if self.has_fixed_batches
+            && let Some(full) = self.open.take_if(|open| is_full(open))
+        {
+            let Record { file, line, .. } = &full.records[0];
+            let what = format!(
+                "a commit from here on has room for only {} records; give a lower --batch, or none",
+                full.records.len()
+            );
+            return Err(LoadError::Malformed { file: file.to_string(), line: *line, what });
+        }
+
         if is_alone || self.open.as_ref().is_some_and(is_full) {
             self.flush();
         }
@@ -287,6 +305,7 @@ impl Batcher {
         if is_alone || open.records.len() >= self.records_max {
             self.flush();
         }
+        Ok(())
     }
 
     fn flush(&mut self) {
@@ -315,8 +334,17 @@ pub fn batches(
 ) -> mpsc::Receiver<Result<Batch, LoadError>> {
     let (sender, receiver) = mpsc::channel(BATCHES_MAX);
     std::thread::spawn(move || {
-        let Source { records_max, if_absent, interval, .. } = source;
-        let out = Batcher { sender, records_max, if_absent, interval, due: Instant::now(), open: None, closed: false };
+        let Source { records_max, has_fixed_batches, if_absent, interval, .. } = source;
+        let out = Batcher {
+            sender,
+            records_max,
+            has_fixed_batches,
+            if_absent,
+            interval,
+            due: Instant::now(),
+            open: None,
+            closed: false,
+        };
         let out = Rc::new(RefCell::new(out));
         let result = source.read(&bytes_read, &out, &warn);
 

@@ -2,7 +2,9 @@
 
 use csv::StringRecord;
 
+use super::rows::Row;
 use crate::data::load::LoadError;
+use crate::data::load::args::Risk;
 use crate::data::load::encoding::byte_of;
 use crate::data::load::input::{BYTE_ORDER_MARK, Input};
 
@@ -11,30 +13,32 @@ const NULL: &[u8] = br"\N";
 pub const END: &[u8] = br"\.";
 pub const ADVICE: &str = r"if psql's \copy wrote this file as text, give --format psql";
 
-/// Notes the signs that a file was joined or cut after psql wrote it, as text or as CSV. `input` stands at the end of `row`.
-pub fn warn_of_edits(row: &[u8], input: &mut Input, line: u64) -> Result<(), LoadError> {
+/// Looks for the signs that a file was joined or cut after psql wrote it, as text or as CSV. `input` stands at the end of `row`.
+pub fn check_for_edits(row: &[u8], input: &mut Input, line: u64) -> Result<(), LoadError> {
     if row.starts_with(BYTE_ORDER_MARK) {
         input.warn(line, "U+FEFF at the start of a row is loaded as data; if files were joined, load them one by one");
     }
     if input.peek()?.is_none() {
-        input.warn(line, "the last row lacks the line end that psql writes, so the file may be incomplete");
+        let what = "the last row lacks the line end that psql writes, so its value may be cut; export the table again";
+        input.check_allowed(Risk::Incomplete, what).map_err(|what| input.malformed(line, what))?;
     }
     Ok(())
 }
 
 /// Decodes the cells of one line.
-pub fn cells(mut text: &[u8], separator: u8, input: &mut Input, line: u64) -> Result<StringRecord, LoadError> {
+pub fn row(mut text: &[u8], separator: u8, input: &Input, line: u64) -> Result<Row, LoadError> {
+    let mut nulls = Vec::new();
     let mut cells = StringRecord::new();
     let mut cell = Vec::new();
     while cells.len() < super::rows::CELLS_MAX {
         if cell.is_empty() && text.starts_with(NULL) && text.get(NULL.len()).is_none_or(|next| *next == separator) {
-            input.warn(line, "NULL is loaded as an empty text");
+            nulls.push(cells.len());
             text = &text[NULL.len()..];
         }
 
         let Some((&byte, rest)) = text.split_first() else {
             cells.push_field(&input.utf8(cell, line)?);
-            return Ok(cells);
+            return Ok(Row { line, cells, nulls, begins_file: false });
         };
         text = rest;
         if byte == separator {

@@ -52,6 +52,8 @@ pub struct Row {
     /// The first line of the row.
     pub line: u64,
     pub cells: StringRecord,
+    /// The indexes of the cells that are NULL in psql's text format. They are empty.
+    pub nulls: Vec<usize>,
     /// The row follows a byte order mark, so it is the first one of a file that was appended.
     pub begins_file: bool,
 }
@@ -82,10 +84,10 @@ impl Rows {
             }
 
             if style.is_psql() {
-                psql::warn_of_edits(&text, input, line)?;
+                psql::check_for_edits(&text, input, line)?;
             }
             if style == Style::PsqlText {
-                return Ok(Some(Row { line, cells: psql::cells(&text, separator, input, line)?, begins_file }));
+                return psql::row(&text, separator, input, line).map(Some);
             }
             if style == Style::Unknown && psql::is_misread(&text, separator) {
                 let what =
@@ -99,7 +101,7 @@ impl Rows {
             let mut cells = StringRecord::with_capacity(text.len() + 1, USUAL_CELLS_MAX);
             self.reader.read_record(&mut cells).map_err(|error| input.malformed(line, error.to_string()))?;
             if style.is_psql() || cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
-                return Ok(Some(Row { line, cells, begins_file }));
+                return Ok(Some(Row { line, cells, nulls: Vec::new(), begins_file }));
             }
         }
         Ok(None)

@@ -34,7 +34,6 @@ fn what_may_be_unintended_is_loaded_with_a_warning() {
     for (text, loaded, warning) in [
         (",key,value,note\n0,a,1,x\n", "a=1", "line 1: these columns are not loaded: \"\", \"note\""),
         ("#,key,value\n1,a,1\n", "a=1", "line 1: these columns are not loaded: \"#\""),
-        ("key,value\nKey,Value\n", "Key=Value", "line 2: this row looks like a header, and is loaded as a record"),
         ("key,value\n#a,1\n", "#a=1", "line 2: rows below the header that begin with # are loaded as records"),
     ] {
         assert_eq!(pairs(text), [loaded]);

@@ -117,11 +117,8 @@ fn the_output_of_etcdctl_is_decoded() {
     assert_eq!(load(text.as_bytes()), Ok(vec![pair.clone(), pair]));
     assert!(warnings(&text).is_empty());
 
-    let text = r#"{"kvs":[{"key":"YQ==","lease":5},{"key":"Yg==","lease":6}],"more":true}"#;
-    assert_eq!(pairs(text), ["a=", "b="]);
-    let warnings = warnings(text);
-    assert_eq!(warnings.len(), 3);
-    assert!(warnings.iter().zip(["never expire", "--keys-only", "--limit"]).all(|(text, hint)| text.contains(hint)));
+    let with_empty_values = r#"{"kvs":[{"key":"YQ=="},{"key":"Yg==","value":"MQ=="},{"key":"Yw=="}]}"#;
+    assert_eq!(pairs(with_empty_values), ["a=", "b=1", "c="]);
 }
 
 #[test]
@@ -145,7 +142,7 @@ fn an_invalid_record_is_reported_with_its_line() {
         (r#"[{"key":"a","value":1}"#, "it ends where `,` or `]` is expected"),
         (r#"[{"key":"a","value":1},{"key":"b"}]"#, "in the record at column 24: missing field `value`"),
         (r#"{"kvs":[{"key":"a!"}]}"#, "the key is not base64"),
-        (r#"{"kvs":[{"key":"YQ=="}]"#, "the input is incomplete"),
+        (r#"{"kvs":[{"key":"YQ==","value":"MQ=="}]"#, "the input is incomplete"),
         (r#"{"header":{"revision":1},"members":[]}"#, "expected the output of `etcdctl get -w json`"),
         (r#"{"key":"YQ==","mod_revision":2,"value":"Yg=="}"#, "a record of etcd without its list"),
     ] {

@@ -19,25 +19,24 @@ fn the_text_format_of_psql_is_decoded_if_it_is_named_and_else_refused() {
     for (cell, decoded, as_csv) in [
         (r"a\nb\tc\r\b\f\v", "a\nb\tc\r\x08\x0c\x0b", r"a\nb\tc\r\b\f\v"),
         (r"D:\\new", r"D:\new", r"D:\\new"),
-        (r"\N", "", r"\N"),
         (r"\\N", r"\N", r"\\N"),
         ("\"é\"", "\"é\"", "é"),
     ] {
         let table = format!("key\tvalue\nk\t{cell}\n");
-        for text in [&table, &format!("k\t{cell}\r\n"), &format!("value|id|key\n{cell}|1\\|2|k")] {
+        for text in [&table, &format!("k\t{cell}\r\n"), &format!("value|id|key\n{cell}|1\\|2|k\n")] {
             assert_eq!(value(Format::Psql, None, text).unwrap(), decoded.as_bytes(), "{text}");
         }
         assert_eq!(value(Format::Csv, None, &table).unwrap(), as_csv.as_bytes());
         assert!(refusal(&table).contains("--format psql"), "{cell}");
     }
-    for text in ["k\tv\n", "key|value\n", "key\tvalue\nk\t\"a\" b\n", "key\tvalue\nk\t\"a\n"] {
+    for text in ["k\tv\n", "key\tvalue\nk\t\\N\n", "key|value\n", "key\tvalue\nk\t\"a\" b\n", "key\tvalue\nk\t\"a\n"] {
         assert!(refusal(text).contains("--format psql"), "{text}");
     }
 }
 
 #[test]
 fn what_psql_does_not_write_is_refused() {
-    for text in ["k\tv\\", "k\tC:\\Users", "1\tk\t\n", "k,v\n", "PGCOPY\n\0"] {
+    for text in ["k\tv\\\n", "k\tC:\\Users\n", "1\tk\t\n", "k,v\n", "PGCOPY\n\0"] {
         value(Format::Psql, None, text).expect_err(text);
     }
 }
@@ -83,13 +82,14 @@ fn binary_columns_are_decoded_in_each_encoding() {
         let text = format!("key\tvalue\nk\t{}\n", cell.replace('\\', r"\\").replace('\n', r"\n"));
         for (format, table) in [(Format::Auto, &csv), (Format::PsqlCsv, &csv), (Format::Psql, &text)] {
             assert_eq!(value(format, Some(encoding), table).unwrap(), b"\0\\\xffA", "{table}");
-            assert_eq!(value(format, None, table).unwrap(), cell.as_bytes());
-            let warnings = parse(format, table.as_bytes()).1.concat();
-            assert_eq!(warnings.contains("--value-encoding bytea"), encoding == Encoding::Bytea);
+            assert_eq!(value(format, Some(Encoding::Text), table).unwrap(), cell.as_bytes());
+            let is_refused =
+                value(format, None, table).is_err_and(|error| error.to_string().contains("--value-encoding bytea"));
+            assert_eq!(is_refused, encoding == Encoding::Bytea);
         }
     }
     for cell in [r"\x0", r"\x+1", r"\400", r"a\"] {
-        value(Format::PsqlCsv, Some(Encoding::Bytea), &format!("k,{cell}")).expect_err(cell);
+        value(Format::PsqlCsv, Some(Encoding::Bytea), &format!("k,{cell}\n")).expect_err(cell);
     }
     assert_eq!(pairs("key,value_base64\nk,\"YWJj\nZA==\"\n"), ["k=abcd"]);
 }

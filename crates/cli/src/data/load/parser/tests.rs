@@ -166,7 +166,7 @@ fn a_record_is_returned_before_anything_after_it_is_read() {
     for text in [
         "{\"key\":\"a\",\"value\":1}",
         "[{\"key\":\"a\",\"value\":1}",
-        "{\"header\":{},\"kvs\":[{\"key\":\"YQ==\"}",
+        "{\"header\":{},\"kvs\":[{\"key\":\"YQ==\",\"value\":\"MQ==\"}",
         "key,value\na,1\n",
         "Package: a\n\n",
     ] {

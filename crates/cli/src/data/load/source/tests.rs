@@ -125,8 +125,34 @@ fn batches_are_limited_in_bytes() {
     let dir = tempfile::tempdir().expect("a directory");
     let line = format!("{{\"key\":\"k\",\"value\":\"{}\"}}\n", "v".repeat(VALUE_BYTES_MAX));
     let large = file(&dir, "large", line.repeat(3));
-    let (batches, _) = read(&[&large, "--batch", "100"]);
-    assert_eq!(batches.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1, 1]);
+    assert_eq!(read(&[&large]), (vec![vec!["k".to_owned()]; 3], None));
+    assert_eq!(read(&[&large, "--batch", "2"]).0, [vec!["k", "k"], vec!["k"]]);
+
+    let (batches, error) = read(&[&large, "--batch", "3"]);
+    assert!(batches.is_empty());
+    assert!(error.expect("a refusal").contains("line 1: a commit from here on has room for only 2 records"));
+}
+
+#[test]
+fn what_may_differ_from_its_source_is_loaded_only_with_a_flag() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for (format, text, risk, loaded_before) in [
+        ("auto", r#"{"kvs":[{"key":"YQ==","value":"MQ==","lease":5}]}"#, "lost-expiry", 0),
+        ("auto", r#"[{"Key":"a","Flags":0,"Value":"MQ==","Session":"adf4"}]"#, "lost-expiry", 0),
+        ("auto", r#"{"kvs":[{"key":"YQ=="}]} {"kvs":[{"key":"Yg==","value":"MQ=="}]}"#, "empty-values", 0),
+        ("auto", r#"{"kvs":[{"key":"YQ==","value":"MQ=="}]} {"kvs":[{"key":"Yg=="}]}"#, "empty-values", 1),
+        ("psql", "key\tvalue\tttl_ms\na\t1\t\\N\nb\t\\N\t5\n", "empty-values", 1),
+        ("auto", r#"{"kvs":[{"key":"YQ==","value":"MQ=="}],"more":true}"#, "incomplete", 1),
+        ("psql", "key\tvalue\na\t10", "incomplete", 0),
+        ("psql-csv", "key,value\na,1\nb,10", "incomplete", 1),
+        ("auto", "key,value\na,1\nKey,Value\n", "header-rows", 1),
+    ] {
+        let input = file(&dir, "input", text);
+        let (batches, error) = read(&[&input, "--format", format]);
+        assert_eq!(batches.concat().len(), loaded_before, "{text}");
+        assert!(error.expect(text).contains(&format!("or give --allow {risk};")), "{text}");
+        assert_eq!(read(&[&input, "--format", format, "--allow", risk]).1, None, "{text}");
+    }
 }
 
 #[test]
@@ -207,7 +233,8 @@ fn records_with_a_ttl_keep_their_order_and_fit_into_transactions() {
     assert_eq!(read(&[&mixed, "--batch", "100"]).0, [["a", "b", "c", "t", "a", "b", "c"]]);
     assert_eq!(read(&[&mixed, "--if-absent"]).0, [vec!["a", "b", "c"], vec!["t"], vec!["a", "b", "c"]]);
     let many = file(&dir, "many", expiring("5") + &JSON.repeat(4_000));
-    let sizes: Vec<usize> = read(&[&many, "--batch", "100000"]).0.iter().map(Vec::len).collect();
+    assert!(read(&[&many, "--batch", "100000"]).1.expect("a refusal").contains("room for only 10000 records"));
+    let sizes: Vec<usize> = read(&[&many, "--batch", "10000"]).0.iter().map(Vec::len).collect();
     assert_eq!(sizes, [TXN_STEPS_MAX, 2_001]);
     for ttl in ["0", "-1", "1.5", "\"30s\"", "3155760000001", "99999999999999999999"] {
         let error = read(&[&file(&dir, "bad", expiring(ttl))]).1.expect("a refusal");
