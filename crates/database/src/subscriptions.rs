@@ -1,6 +1,7 @@
 //! The commits and reads behind subscriptions. The workers that talk to a source are in `understudy_admin`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -34,6 +35,24 @@ impl Database {
         self.reads.primary(OPERATION)?;
         let action = Action::Subscription(name.clone(), Arc::new(action));
         Ok(self.write_own(action, request_id, deadline).await?.committed)
+    }
+
+    /// Makes as many commits of [`SubscriptionAction::Expire`] as the values need.
+    pub async fn expire_copies(
+        &self,
+        caller: &Caller,
+        name: &ReplicationName,
+        id: SubscriptionId,
+        keys: Vec<(Bytes, Duration)>,
+    ) -> Result<(), RpcError> {
+        self.guard.authorize(caller, "setting the expiry of copied keys", Need::Admin, RequestTarget::Primary)?;
+        let action = Action::Subscription(name.clone(), Arc::new(SubscriptionAction::Expire { id, keys }));
+        loop {
+            let deadline = Instant::now() + self.commit_deadline();
+            if self.write_own(action.clone(), None, deadline).await?.succeeded {
+                return Ok(());
+            }
+        }
     }
 
     /// `None` if there is no such subscription.

@@ -361,10 +361,10 @@ impl Database {
                     written.committed.position = rest.await?;
                 }
             }
+            Action::Subscription(..) => written.succeeded = succeeded,
             Action::Commit(_)
             | Action::Finish { .. }
             | Action::Slot(..)
-            | Action::Subscription(..)
             | Action::Merge(_)
             | Action::Sweep { .. }
             | Action::Revisions(_) => {}

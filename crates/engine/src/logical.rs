@@ -1,6 +1,7 @@
 //! The reads of logical replication: what a slot sends, and what is stored about a subscription. All of them block on IO.
 
 pub(crate) mod catalog;
+pub(crate) mod handover;
 pub(crate) mod merge;
 pub(crate) mod resync;
 pub(crate) mod slots;

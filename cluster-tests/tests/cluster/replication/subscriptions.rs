@@ -15,7 +15,9 @@ use cluster_tests::requires::require;
 use cluster_tests::wait::{eventually, until};
 use cluster_tests::{ports, process};
 use understudy_api::v1::{self, SubscriptionState};
-use understudy_client::{Client, Commit, GlobalId, Keys, Lsn, Position, ReadOptions, Reason, Security, Step, Txn};
+use understudy_client::{
+    Client, Commit, GlobalId, Keys, Lsn, Position, ReadOptions, Reason, Scan, Security, Step, Txn,
+};
 use understudy_types::SessionToken;
 
 use self::site::{NAME, NODE, Site, expect_refusal, options};
@@ -24,6 +26,19 @@ use crate::steps::prefix;
 
 /// For a wait that cannot succeed.
 const SHORT: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(3_600);
+
+async fn expiring_keys(site: &Site) -> Result<Vec<Bytes>> {
+    let mut scan = site.client.scan(Scan::all()).await?;
+    let mut keys = Vec::new();
+    while let Some(item) = scan.next_item().await.transpose()? {
+        if let Some(ttl) = item.info.and_then(|info| info.ttl) {
+            ensure!(ttl > HOUR / 2, "{item:?}");
+            keys.push(item.key);
+        }
+    }
+    Ok(keys)
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_subscription_copies_follows_pauses_and_is_dropped() -> Result<()> {
@@ -92,12 +107,22 @@ async fn a_subscription_copies_follows_pauses_and_is_dropped() -> Result<()> {
     assert_eq!(b.unsubscribe(true).await?, before.slot);
     until("the slot to be idle", async || Ok((!a.slots().await?[0].active).then_some(()))).await?;
     b.subscribe(&a).await?;
+    let lease = a.client.grant_lease(HOUR).await?;
+    let expiring = Txn::new().then(Step::put("k/ttl", "").ttl(HOUR)).then(Step::put("k/leased", "").lease(lease));
+    b.wait(Some(a.client.txn(expiring).await?.position), WAIT_MAX).await?;
+    // With a way back, the expiry of the copy would delete a key whose lease is still alive.
+    a.subscribe(&b).await?;
+    expect_refusal(b.unsubscribe(false).await, Reason::Refused, "\"k/leased\" has a lease")?;
+    b.await_state(SubscriptionState::Streaming, "").await?;
+    a.unsubscribe(false).await?;
+    assert_eq!(expiring_keys(&b).await?, [""; 0]);
     let request_id = random_request_id().to_vec().into();
     let request = v1::DropSubscriptionRequest { request_id, name: NAME.to_owned(), keep_slot: false };
     assert_eq!(b.client.drop_subscription(request.clone()).await?.kept_slot, "");
     ensure!(a.slots().await?.is_empty() && b.client.list_subscriptions().await?.subscriptions.is_empty());
     expect_refusal(b.unsubscribe(false).await, Reason::UnknownSubscription, NAME)?;
     assert_eq!(b.values(&["k/new"]).await?, ["3"]);
+    assert_eq!(expiring_keys(&b).await?, ["k/leased", "k/ttl"]);
     // A late retry of the drop leaves a later subscription alone.
     b.subscribe(&a).await?;
     b.client.drop_subscription(request).await?;

@@ -3,6 +3,7 @@
 //! A subscription exists in two clusters, and no commit spans both. The slot is therefore created first and dropped first:
 //! after an interruption, a retry finds either a slot that nobody uses, or a subscription without a slot.
 
+mod removal;
 mod resync;
 
 use std::sync::Arc;
@@ -261,32 +262,6 @@ impl Subscriptions {
             worker.retry.notify_one();
         }
         Ok(())
-    }
-
-    /// Returns the slot that may remain on the source.
-    async fn drop_both(&self, change: &Change, keep_slot: bool) -> Result<Option<ReplicationName>, RpcError> {
-        if self.settle(change, change.request_id).await? {
-            return Ok(keep_slot.then(|| slot_name(&change.name, self.subscriber.system_id())));
-        }
-        let subscription = self.named(DROP, &change.name)?;
-        // The slot of a restored subscription belongs to the original cluster, which may still use it.
-        let has_slot = subscription.state != SubscriptionState::Restored;
-        if has_slot && !keep_slot {
-            let Subscription { slot, connection, .. } = &subscription;
-            let dropping = async {
-                let client = source::connect(connection, &self.node.config).await.map_err(|error| error.message)?;
-                change
-                    .at_source(drop_slot(&self.subscriber, &client, &subscription))
-                    .await
-                    .map_err(|error| cause(&error, connection))
-            };
-            dropping.await.map_err(|why| {
-                let advice = "if the source is gone, add --keep-slot";
-                change.refused("dropped", &format!("cannot drop slot {slot} on the source: {why}; {advice}"))
-            })?;
-        }
-        self.commit(change, SubscriptionAction::Drop { id: subscription.id }).await?;
-        Ok((has_slot && keep_slot).then_some(subscription.slot))
     }
 }
 

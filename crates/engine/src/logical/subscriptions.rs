@@ -1,12 +1,15 @@
 //! Subscriptions as they are stored, and the commits that change them. The engine does not talk to a source: its caller
 //! does, and hands in each commit as a [step](crate::logical::merge).
 
+use std::time::Duration;
+
 use bytes::{Buf, BufMut, Bytes};
 use understudy_store::{KeySet, Space, Values};
 use understudy_types::limits::{CONFLICTS_MAX, SUBSCRIPTIONS_MAX};
 use understudy_types::{Lsn, Position, ReplicationName, SubscriptionId, SystemId};
 
 use crate::logical::catalog::Catalog;
+use crate::logical::handover;
 use crate::logical::resync::{LostWrites, OwnWrites, Resync};
 use crate::logical::tally::Tally;
 use crate::tables::{self, SUBSCRIPTIONS, put_text, take_string};
@@ -102,6 +105,11 @@ pub enum SubscriptionAction {
         /// `None` discards those that no earlier resync has kept.
         lost_writes: Option<LostWrites>,
         own_writes: OwnWrites,
+    },
+    /// Gives the copies among `keys` a TTL, before a drop. Succeeds if all fit into one commit; otherwise it must be repeated.
+    Expire {
+        id: SubscriptionId,
+        keys: Vec<(Bytes, Duration)>,
     },
     Drop {
         id: SubscriptionId,
@@ -211,14 +219,15 @@ impl SubscriptionProgress {
     }
 }
 
-/// No user's key has changed after `keys_changed`.
+/// No user's key has changed after `keys_changed`. Returns whether the action has succeeded.
 pub(crate) fn run(
     overlay: &mut TxnOverlay<'_>,
     catalog: &Catalog,
     name: &ReplicationName,
     action: &SubscriptionAction,
     keys_changed: Lsn,
-) -> Result<(), OverlayError> {
+    now_ms: u64,
+) -> Result<bool, OverlayError> {
     let key = tables::named_key(SUBSCRIPTIONS, name);
     // The read makes the answer wait for a pending change of the subscription.
     let found = overlay.get(Space::System, &key, Values::Omit)?.and(catalog.subscriptions.get(name));
@@ -254,6 +263,9 @@ pub(crate) fn run(
             let resync = Some(Resync { began, kept_until, source_wins: *own_writes == OwnWrites::Discard });
             Some(Subscription { state: SubscriptionState::Enabled, resync, ..subscription.clone() })
         }
+        SubscriptionAction::Expire { id, keys } => {
+            return handover::set_expiry(overlay, catalog, with_id(*id)?, keys, now_ms);
+        }
         &SubscriptionAction::Drop { id } => {
             with_id(id)?;
             let conflicts = SubscriptionProgress::read(overlay, id)?.map_or(0, |progress| progress.conflicts);
@@ -266,7 +278,7 @@ pub(crate) fn run(
         }
     };
     overlay.set_system(key, changed.map(|subscription| subscription.encode(catalog.cluster)));
-    Ok(())
+    Ok(true)
 }
 
 /// Forgets the cursor and the counts of the earlier copy. Returns the end of its last step.

@@ -96,6 +96,7 @@ impl Digest {
             SubscriptionAction::Change { .. } => self.add(61, &[], &[]),
             SubscriptionAction::Drop { .. } => self.add(62, &[], &[]),
             SubscriptionAction::Resync { .. } => self.add(63, &[], &[]),
+            SubscriptionAction::Expire { .. } => self.add(64, &[], &[]),
         }
     }
 

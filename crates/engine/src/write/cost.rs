@@ -5,6 +5,7 @@ use understudy_rules::writes::cost;
 use understudy_types::limits::COMMIT_OPERATIONS_MAX;
 use understudy_wal::Op;
 
+use crate::logical::subscriptions::SubscriptionAction;
 use crate::txn::{Step, Txn, TxnSize};
 use crate::write::request::Action;
 
@@ -40,12 +41,16 @@ pub(crate) fn add_named_keys(action: &Action, keys: &mut Vec<Bytes>) {
         Action::Txn(txn) | Action::Prepare { txn, .. } => keys_of_txn(txn).for_each(add),
         Action::Merge(merge) => merge.changes.iter().map(|change| &change.key).for_each(add),
         Action::Revert(revert) => revert.keys.iter().map(|old| &old.key).for_each(add),
+        Action::Subscription(_, action) => {
+            if let SubscriptionAction::Expire { keys: expiring, .. } = &**action {
+                expiring.iter().map(|(key, _)| key).for_each(add);
+            }
+        }
         Action::Grant { .. }
         | Action::KeepAlive(_)
         | Action::Revoke(_)
         | Action::Finish { .. }
         | Action::Slot(..)
-        | Action::Subscription(..)
         | Action::Sweep { .. }
         | Action::Revisions(_) => {}
     }

@@ -155,7 +155,7 @@ impl Decider {
 
         let record = self.build_record(overlay, write, Outcome { digest, succeeded }, time_us)?;
 
-        if let Action::Commit(_) | Action::Txn(_) | Action::Merge(_) = action {
+        if let Action::Commit(_) | Action::Txn(_) | Action::Merge(_) | Action::Subscription(..) = action {
             self.locks.check_writes(record.ops.iter().map(Op::key), overlay)?;
         }
         self.check_size(record.encoded_bytes())?;
@@ -202,7 +202,8 @@ impl Decider {
             }
             Action::Slot(name, action) => slots::run(overlay, &self.catalog, name, action, self.last_key_change)?,
             Action::Subscription(name, action) => {
-                subscriptions::run(overlay, &self.catalog, name, action, self.last_key_change)?;
+                let succeeded = subscriptions::run(overlay, &self.catalog, name, action, self.last_key_change, now_ms)?;
+                return Ok((succeeded, Output::None));
             }
             Action::Merge(merge) => merge.run(overlay, &self.catalog, time_us, self.record_bytes_max())?,
             Action::Revert(revert) => {
@@ -277,7 +278,7 @@ impl Decider {
         time_us: i64,
     ) -> Result<CommitRecord, OverlayError> {
         let action = &write.action;
-        let mut record = if let Action::Merge(_) = action {
+        let mut record = if let Action::Merge(_) | Action::Subscription(..) = action {
             // The writes from the source of a subscription keep their stamps.
             overlay.finish()
         } else {

@@ -102,7 +102,9 @@ impl Action {
             Self::Commit(_) | Self::Txn(_) | Self::Grant { .. } | Self::Prepare { .. } | Self::Merge(_) => true,
             Self::Revert(revert) => !revert.is_dry_run,
             Self::Slot(_, action) => matches!(**action, SlotAction::Create { .. } | SlotAction::CreateOwn { .. }),
-            Self::Subscription(_, action) => matches!(**action, SubscriptionAction::Create { .. }),
+            Self::Subscription(_, action) => {
+                matches!(**action, SubscriptionAction::Create { .. } | SubscriptionAction::Expire { .. })
+            }
             Self::KeepAlive(_) | Self::Revoke(_) | Self::Finish { .. } | Self::Sweep { .. } | Self::Revisions(_) => {
                 false
             }

@@ -47,11 +47,11 @@ pub enum SubscriptionCommand {
     },
     /// Copy the keys again, for example after a lost slot or a restore; local writes stay
     Resync(Box<ResyncArgs>),
-    /// Remove a subscription and its slot on the source; the copied keys stay
+    /// Remove a subscription and its slot on the source; the copied keys stay, and expire if they do on the source
     Drop {
         /// Name of the subscription
         name: ReplicationName,
-        /// Do not contact the source, for example because it is gone
+        /// Do not contact the source, for example because it is gone; no copied key then ever expires
         #[arg(long)]
         keep_slot: bool,
         /// Succeed if there is no such subscription

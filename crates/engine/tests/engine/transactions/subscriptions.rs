@@ -75,6 +75,51 @@ async fn a_write_that_returns_from_a_restored_copy_still_expires() {
     original.until_gone("k").await;
 }
 
+/// Returns whether all keys have fit into the commit.
+async fn expire(link: &Link<'_>, keys: &[&'static str]) -> bool {
+    let keys = keys.iter().map(|key| (Bytes::from(*key), Duration::from_secs(5))).collect();
+    let action = Action::Subscription(link.name.clone(), SubscriptionAction::Expire { id: link.id, keys }.into());
+    link.subscriber.execute(None, action).await.unwrap().succeeded
+}
+
+/// INV-REPAIR
+#[tokio::test]
+async fn only_copies_get_an_expiry_and_it_overrules_no_write_of_the_source() {
+    let [a, b] = rigs();
+    let links = both_ways(&a, &b).await;
+    for key in ["first", "second", "own"] {
+        write(&a, key, Some("copied")).await;
+    }
+    settle(&links).await;
+    write(&b, "own", Some("of b")).await;
+    write(&a, "second", Some("later")).await;
+
+    assert!(expire(&links[0], &["first", "second", "own", "missing"]).await);
+    assert_eq!(["first", "second", "own"].map(|key| b.get(key).unwrap().ttl.is_some()), [true, true, false]);
+
+    b.advance_ms(6_000).await;
+    b.until_gone("first").await;
+    b.until_gone("second").await;
+    settle(&links).await;
+    assert_eq!(contents(&a), [("own".into(), "of b".into()), ("second".into(), "later".into())]);
+    assert_eq!(contents(&a), contents(&b));
+}
+
+#[tokio::test]
+async fn large_copies_get_their_expiry_in_several_commits() {
+    let [a, b] = rigs();
+    let keys = ["first", "second"];
+    for key in keys {
+        write(&a, key, Some(&"v".repeat(300 << 10))).await;
+    }
+    let links = [link(&a, &b).await];
+    settle(&links).await;
+
+    assert!(!expire(&links[0], &keys).await);
+    assert!(expire(&links[0], &keys).await);
+    assert_eq!(keys.map(|key| b.get(key).unwrap().ttl.is_some()), [true, true]);
+}
+
 /// INV-APPLY-ONCE
 #[tokio::test]
 async fn a_step_takes_effect_once_and_only_while_the_subscription_is_enabled() {

@@ -235,7 +235,7 @@ async fn check_inert(cluster: &Cluster, name: &str) -> Result<()> {
     .await?;
 
     at(cluster, &["slot", "drop", name]).await?;
-    at(cluster, &["subscription", "drop", name]).await?;
+    at(cluster, &["subscription", "drop", name, "--keep-slot"]).await?;
     Ok(())
 }
 
