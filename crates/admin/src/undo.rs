@@ -8,8 +8,8 @@
 //! | `changes` | lists them |
 //! | `plan` | collects the writes to the selected keys |
 //! | `key_history` | decides from those how far a key goes back |
-//! | `whole` | finds the commits that can go back with all their keys |
-//! | `split` | finds a commit of which only some keys would go back |
+//! | `bulk` | tells the commits whose keys do not belong together |
+//! | `whole` | finds which of the other commits can go back with all their keys |
 //! | `old_values` | reads their earlier state from the history, or from a temporary store |
 //! | `sources` | finds the keys for which another cluster may have later work |
 //! | `apply` | passes that state to the sequencer, which checks each key for the time since the plan |
@@ -19,6 +19,7 @@
 //! primary, finds in the WAL how far it has come.
 
 mod apply;
+mod bulk;
 mod changes;
 mod key_history;
 mod log;
@@ -27,7 +28,6 @@ mod plan;
 mod report;
 mod selection;
 mod sources;
-mod split;
 mod times;
 mod whole;
 

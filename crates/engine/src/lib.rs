@@ -69,7 +69,7 @@ pub use read::digests::DigestPage;
 pub use read::items::Items;
 pub use read::leases::{Lease, LeaseKeys};
 pub use read::prepared::PreparedTxn;
-pub use read::writer::{Writer, lock_keys};
+pub use read::writer::{Writer, ends_lease, lock_keys};
 pub use read::{ItemPage, stored_item};
 pub use revisions::StoredRevisions;
 pub use roles::{RejoinOutcome, Role};

@@ -32,7 +32,7 @@ pub(crate) use understudy_front::call::Call;
 use understudy_store::KeyRange;
 use understudy_telemetry::Telemetry;
 use understudy_telemetry::handle::ReadTimer;
-use understudy_types::{LeaseId, Position};
+use understudy_types::{LeaseId, Position, RequestId};
 
 use crate::error::translate;
 
@@ -104,9 +104,10 @@ impl Backend {
         call: &Call,
         revisions: &Revisions,
         txn: Txn,
+        request_id: Option<RequestId>,
     ) -> Result<AcknowledgedWrite, RpcError> {
         let level = Some(at_least_on(self.database().view().default_durability(&call.caller)));
-        let request = WriteRequest { level, ..WriteRequest::new(Action::Txn(Arc::new(txn))) };
+        let request = WriteRequest { request_id, level, ..WriteRequest::new(Action::Txn(Arc::new(txn))) };
         let mut answer = pin!(call.write(self.database(), request));
 
         // After an accepted loss, the LSNs mean other commits. The check comes before each step of the forwarder, so no

@@ -2,6 +2,8 @@
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::cluster::{Cluster, Options};
+use cluster_tests::process::server_binary;
+use tokio::process::Command;
 use understudy_client::{Client, Security, Step, Txn};
 
 use crate::backup::archive::Archive;
@@ -9,6 +11,12 @@ use crate::backup::recovery::understudy;
 
 /// More than one commit of a deletion takes.
 const KEYS: usize = 2_500;
+
+/// The arguments of the printed command that takes an undo back, which may leave keys alone.
+fn undo_of(printed: &str) -> Result<String> {
+    let command = printed.lines().find_map(|line| line.strip_prefix("to undo this: understudy "));
+    Ok(command.context("no undo is printed")?.replace(" --fail-if-incomplete", ""))
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undo_splits_a_transaction_only_if_the_user_chooses_that() -> Result<()> {
@@ -26,8 +34,13 @@ async fn an_undo_splits_a_transaction_only_if_the_user_chooses_that() -> Result<
     let mistake = commit("txn incr a -30 incr b 30").await?;
     let later = commit("txn incr b -10 incr c 10").await?;
 
-    let refusal = run(&format!("undo {mistake} --apply")).await.err().context("the commit was split")?;
-    ensure!(format!("{refusal:#}").contains("--split-commits"), "{refusal:#}");
+    let exit_code = async |line: &str| {
+        let mut command = Command::new(server_binary()?);
+        command.args(["--endpoints", cluster.address("n1"), "--timeout", "60s"]).args(line.split(' '));
+        command.output().await?.status.code().context("the command was killed")
+    };
+    assert_eq!(exit_code(&format!("undo {mistake} --apply")).await?, 3);
+    assert_eq!(exit_code(&format!("undo {mistake} --series --apply")).await?, 3);
     run(&format!("undo {mistake}")).await?;
     run(&format!("undo {mistake} --whole-commits --apply")).await?;
     assert_eq!(accounts().await?, ["70", "120", "110"]);
@@ -41,6 +54,41 @@ async fn an_undo_splits_a_transaction_only_if_the_user_chooses_that() -> Result<
     run("put b 0").await?;
     run(&format!("undo {mistake} --split-commits --apply")).await?;
     assert_eq!(accounts().await?, ["100", "0", "100"]);
+
+    // A prepared transaction keeps a whole commit, and an undo of a transaction is a transaction, too.
+    let mistake = commit("txn incr a -30 incr b 30").await?;
+    run("prepare held incr b 1").await?;
+    assert_eq!(exit_code(&format!("undo {mistake} --apply")).await?, 3);
+    assert_eq!(accounts().await?, ["70", "30", "100"]);
+    run("prepared rollback held").await?;
+    let redo = undo_of(&run(&format!("undo {mistake} --apply")).await?)?;
+    run("put b 1").await?;
+    assert_eq!(exit_code(&redo).await?, 3);
+    assert_eq!(accounts().await?, ["100", "1", "100"]);
+
+    // So does a lease that has ended.
+    let client = Client::connect(cluster.endpoints(), Default::default()).await?;
+    let lease = client.grant_lease(std::time::Duration::from_secs(3_600)).await?;
+    client.txn(Txn::new().then(Step::put("b", "1").lease(lease))).await?;
+    let mistake = commit("txn put a 70 put b 31").await?;
+    run(&format!("lease revoke {lease}")).await?;
+    assert_eq!(exit_code(&format!("undo {mistake} --apply")).await?, 3);
+    assert_eq!(accounts().await?, ["70", "31", "100"]);
+
+    // A bulk commit goes back in part, however it is selected, and so does its undo.
+    run("txn put b/1 old put b/2 old put b/3 old").await?;
+    let mistake = commit("txn incr a -30 incr c 30").await?;
+    let deletion = commit("delete --prefix b/").await?;
+    run("put b/1 later").await?;
+    run("prepare locked put b/2 never").await?;
+    assert_eq!(exit_code(&format!("undo {deletion} --key b/2 --apply")).await?, 3);
+    run("prepared rollback locked").await?;
+    let said = run(&format!("undo --since {mistake} --until {deletion} --apply")).await?;
+    ensure!(said.contains("restored 4 keys, deleted 0, left 1 alone"), "{said}");
+    assert_eq!(accounts().await?, ["70", "31", "100"]);
+    run("put b/2 later").await?;
+    let said = run(&undo_of(&said)?).await?;
+    ensure!(said.contains("restored 2 keys, deleted 1, left 1 alone"), "{said}");
     cluster.finish().await
 }
 

@@ -201,12 +201,7 @@ async fn mistakes_are_undone_under_writers_and_a_failover() -> Result<()> {
             }
             assert_eq!(undoer.run(&format!("changes {overwrite}")).await?["user"], "app");
 
-            let orders = undo_through_failover(
-                &mut cluster,
-                &admin,
-                &format!("{} --split-commits", text(&deleted, "undo_command")?),
-            )
-            .await?;
+            let orders = undo_through_failover(&mut cluster, &admin, text(&deleted, "undo_command")?).await?;
             let preview = undoer.run(&format!("undo {overwrite} --split-commits")).await?;
             for totals in [orders, undoer.undo(text(&preview, "apply_command")?).await?] {
                 ensure!(text(&totals, "source")?.starts_with(source), "{totals}");

@@ -2,6 +2,8 @@
 //!
 //! The plan covers the WAL up to the beginning of the call, and the sequencer everything after that. So no write to a key goes
 //! unnoticed, however long the undo takes.
+//!
+//! The tied keys go back first, in groups that the sequencer writes atomically. The other keys follow in ascending order.
 
 use std::collections::{HashMap, VecDeque};
 use std::future::pending;
@@ -25,6 +27,7 @@ use understudy_subscriber::Workers;
 use understudy_types::{LeaseId, Lsn, Position, RequestId, WatchExt, run_blocking};
 use understudy_wal::{DecodedRecord, Expiry, Record, max_commit_bytes};
 
+use super::bulk::undo_request_id;
 use super::key_history::KeyOutcome;
 use super::log::{Cursor, Log};
 use super::old_values::{CommitRange, OldValues, read_error};
@@ -32,7 +35,6 @@ use super::plan::{Order, Plan};
 use super::report::{Reporter, subscribers};
 use super::selection::Selection;
 use super::sources::{self, Sources};
-use super::split::SplitFinder;
 use super::times::Extent;
 use super::{Outbox, UNDO, refused, whole};
 
@@ -57,7 +59,7 @@ pub(super) struct Undo {
     pub outbox: Outbox<v1::UndoChangesResponse>,
 }
 
-/// One reading of the WAL, for a range of the selected keys.
+/// One reading of the WAL, for the tied keys or for a range of the other selected keys.
 struct Pass {
     plan: Plan,
     /// The keys that no batch has taken yet.
@@ -65,6 +67,17 @@ struct Pass {
     group_bytes_max: u64,
     /// The present leases that have the id of an earlier one, and where that one ended.
     reused_leases: HashMap<LeaseId, Lsn>,
+}
+
+/// What the commits of one pass have in common.
+#[derive(Clone, Copy)]
+struct Commits {
+    /// The plan knows all writes up to here.
+    checked: Lsn,
+    series: RequestId,
+    /// Their keys do not belong together, which matters when they are undone in turn.
+    are_bulk: bool,
+    is_dry_run: bool,
 }
 
 /// The keys of one commit.
@@ -79,7 +92,6 @@ impl Undo {
     pub async fn run(self, mut log: Log, asked: v1::CommitSelection) -> Result<(), RpcError> {
         let engine = log.engine.clone();
         let _since_plan = engine.hold_history(log.end.lsn);
-        let is_series = asked.series;
         let selection = Selection::resolve(&mut log, asked, Extent::UpToNow).await?;
         if let Some(missing) = selection.missing_wal {
             return Err(missing);
@@ -94,29 +106,23 @@ impl Undo {
             pending().await
         };
         tokio::select! {
-            outcome = self.undo(&mut log, selection, is_series) => outcome,
+            outcome = self.undo(&mut log, selection) => outcome,
             never = hold_wal_while_space_lasts => never,
         }
     }
 
-    async fn undo(&self, log: &mut Log, selection: Selection, is_series: bool) -> Result<(), RpcError> {
+    async fn undo(&self, log: &mut Log, selection: Selection) -> Result<(), RpcError> {
         let published = KeySet::new(subscribers(&log.engine).iter().flat_map(|(_, keys)| keys.iter()));
         let sources = Sources { engine: log.engine.clone(), workers: self.workers.clone(), began: Instant::now() };
         let sources = (!self.options.include_not_streaming).then_some(sources);
-        let refuses_splits = !self.options.whole_commits && !self.options.split_commits && !is_series;
-        let order = Arc::new(Order { selection, options: self.options, published, refuses_splits, sources });
+        let order = Arc::new(Order { selection, options: self.options, published, sources });
         let mut pass = Pass::read(log, &order, Bytes::new()).await?;
         let mut summary = pass.plan.summary.clone();
         let Some(series) = pass.plan.own_series() else {
             return self.announce(v1::UndoPlan { user_warning: order.selection.user_warning(log), ..summary }).await;
         };
 
-        let split = pass.find_split(log).await?.map(|why| {
-            format!("{why}; to leave such commits alone, add --whole-commits; to split them, --split-commits")
-        });
-        if let Some(why) = split.as_ref().filter(|_| !self.is_dry_run) {
-            return Err(RpcError::refused(UNDO, why));
-        }
+        let tied = pass.read_tied(log).await?;
 
         let lsn_of = |commit: &Option<v1::CommitSummary>| {
             commit.as_ref().and_then(|commit| commit.position).map_or(Lsn::INVALID, |at| Position::from(at).lsn)
@@ -125,14 +131,20 @@ impl Undo {
         let wanted = CommitRange { first: lsn_of(&summary.first), last: lsn_of(&summary.last), prefix };
         let values = OldValues::open(log, &wanted).await?;
 
-        let overlapping = sources::overlapping(&log.engine, &pass.key_outcomes, pass.plan.next.as_deref());
+        let overlapping = {
+            let key_outcomes = pass.key_outcomes.iter().chain(tied.iter().flat_map(|tied| &tied.key_outcomes));
+            sources::overlapping(&log.engine, &key_outcomes, pass.plan.next.as_deref())
+        };
         if let Some(sources) = &order.sources {
             sources.wait_for(&overlapping).await;
         }
 
-        if self.options.whole_commits {
-            pass = self.keep_refused_commits(log, pass, &values, series).await?;
-        } else if values.may_lack_keys() && !self.options.skip_unknown {
+        let commits = Commits { checked: log.end.lsn, series, are_bulk: false, is_dry_run: self.is_dry_run };
+        let tied = match tied {
+            Some(tied) => Some(self.keep_refused_commits(log, tied, &values, commits).await?),
+            None => None,
+        };
+        if values.may_lack_keys() && !self.options.skip_unknown {
             pass.read_all_values(log, &values).await?;
             pass = Pass::read(log, &order, Bytes::new()).await?;
         }
@@ -144,10 +156,15 @@ impl Undo {
         summary.source = values.source().to_owned();
         let suspicion = values.suspicion().map(|suspicion| format!("{suspicion}; no better backup could be used"));
         let sources = sources::warning(&overlapping, self.options.include_not_streaming);
-        let split = split.map(|why| format!("this undo will be refused, because {why}"));
-        summary.warning = Vec::from_iter(split.into_iter().chain(suspicion).chain(sources)).join("; ");
+        summary.warning = Vec::from_iter(suspicion.into_iter().chain(sources)).join("; ");
         self.announce(summary).await?;
-        self.write_all(log, pass, &values, series).await
+
+        let tied_outcomes = match tied {
+            Some(tied) => self.write_tied(log, tied, &values, commits).await?,
+            None => Vec::new(),
+        };
+        let commits = Commits { are_bulk: !pass.plan.may_split, ..commits };
+        self.write_rest(log, pass, &values, commits, tied_outcomes).await
     }
 
     /// Tries each key alone first, so that a key that cannot go back stops only the commits that depend on it.
@@ -156,7 +173,7 @@ impl Undo {
         log: &mut Log,
         mut pass: Pass,
         values: &Arc<OldValues>,
-        series: RequestId,
+        commits: Commits,
     ) -> Result<Pass, RpcError> {
         pass.key_outcomes.retain(|key_outcome| key_outcome.outcome.is_none());
         pass.key_outcomes.iter_mut().enumerate().for_each(|(index, key_outcome)| key_outcome.group = index);
@@ -165,7 +182,7 @@ impl Undo {
         while pass.has_more() {
             let mut batch;
             (pass, batch) = pass.next_batch(log, values).await?;
-            self.decide(&mut batch, log.end.lsn, series, true).await?;
+            self.decide(&mut batch, Commits { is_dry_run: true, ..commits }).await?;
             let outcomes =
                 batch.key_outcomes.into_iter().filter_map(|key_outcome| Some((key_outcome.key, key_outcome.outcome?)));
             refused.extend(outcomes.filter(|(_, outcome)| is_left(*outcome)));
@@ -177,96 +194,82 @@ impl Undo {
         Ok(Pass { key_outcomes: key_outcomes.into(), ..pass.read_all_values(log, values).await? })
     }
 
-    async fn write_all(
+    /// Returns the outcomes in the order of their keys, in which the client gets them.
+    async fn write_tied(
         &self,
         log: &mut Log,
         pass: Pass,
         values: &Arc<OldValues>,
-        series: RequestId,
+        commits: Commits,
+    ) -> Result<Vec<KeyOutcome>, RpcError> {
+        let mut key_outcomes = Vec::new();
+        let mut next = pass.batch_if_more(log, values).await?;
+        while let Some((pass, mut batch)) = next {
+            let position = self.decide(&mut batch, commits).await?;
+            key_outcomes.extend(batch.key_outcomes);
+            log.report(self.phase(), key_outcomes.len() as u64, (key_outcomes.len() + pass.key_outcomes.len()) as u64);
+            self.outbox.send(v1::UndoChangesResponse { position, ..Default::default() }).await?;
+            next = pass.batch_if_more(log, values).await?;
+        }
+
+        key_outcomes.sort_by(|one, other| one.key.cmp(&other.key));
+        Ok(key_outcomes)
+    }
+
+    /// Writes the keys that are not tied, and reports the `tied` ones at their places among them.
+    async fn write_rest(
+        &self,
+        log: &mut Log,
+        pass: Pass,
+        values: &Arc<OldValues>,
+        commits: Commits,
+        tied: Vec<KeyOutcome>,
     ) -> Result<(), RpcError> {
         let shown = self.options.values.then(|| Arc::clone(values));
         let reporter = Arc::new(Reporter { engine: log.engine.clone(), present: log.end.lsn, values: shown });
-        let phase = if self.is_dry_run { "checking keys" } else { "undoing" };
 
-        // Groups are not in the order of the keys, in which the client gets them.
-        let mut unsorted = Vec::new();
-        let mut done = 0;
-        let checked = log.end.lsn;
+        let mut done = tied.len() as u64;
+        let mut tied = VecDeque::from(tied);
         let mut next = pass.batch_if_more(log, values).await?;
         while let Some((pass, mut batch)) = next {
-            let is_together = pass.may_split() && !self.is_dry_run;
-            let left = pass.key_outcomes.len() as u64;
-            let deciding = async {
-                match is_together {
-                    true => self.decide_together(&mut batch, checked, series).await,
-                    false => self.decide(&mut batch, checked, series, self.is_dry_run).await,
-                }
-            };
             // The next old values are read while this commit waits for the standbys. A new pass would delay its report for long.
+            let left = pass.key_outcomes.len() as u64;
             let mut idle_pass = Some(pass);
             let reading = OptionFuture::from(idle_pass.take_if(|_| left > 0).map(|pass| pass.next_batch(log, values)));
-            let (position, read_ahead) = tokio::join!(deciding, reading);
+            let (position, read_ahead) = tokio::join!(self.decide(&mut batch, commits), reading);
             let position = position?;
             done += batch.key_outcomes.len() as u64;
-            log.report(phase, done, done + left);
+            log.report(self.phase(), done, done + left);
 
-            if self.options.whole_commits {
-                unsorted.extend(batch.key_outcomes);
-                self.outbox.send(v1::UndoChangesResponse { position, ..Default::default() }).await?;
-            } else {
-                reporter.send(&self.outbox, batch.key_outcomes, position).await?;
-            }
+            let mut key_outcomes = batch.key_outcomes;
+            let earlier = key_outcomes.last().map_or(0, |last| tied.partition_point(|it| it.key < last.key));
+            key_outcomes.extend(tied.drain(..earlier));
+            key_outcomes.sort_by(|one, other| one.key.cmp(&other.key));
+            reporter.send(&self.outbox, key_outcomes, position).await?;
+
             next = match idle_pass {
                 Some(pass) => pass.batch_if_more(log, values).await?,
                 None => read_ahead.transpose()?,
             };
         }
+        reporter.send(&self.outbox, tied.into(), None).await
+    }
 
-        unsorted.sort_by(|one, other| one.key.cmp(&other.key));
-        reporter.send(&self.outbox, unsorted, None).await
+    fn phase(&self) -> &'static str {
+        if self.is_dry_run { "checking keys" } else { "undoing" }
     }
 
     async fn announce(&self, plan: v1::UndoPlan) -> Result<(), RpcError> {
         self.outbox.send(v1::UndoChangesResponse { plan: Some(plan), ..Default::default() }).await
     }
 
-    /// Like [`Self::decide`], but fails and writes nothing if a key was written since the plan, which may split a commit. The
-    /// client then repeats the call, and the new plan knows that write.
-    async fn decide_together(
-        &self,
-        batch: &mut Batch,
-        checked: Lsn,
-        series: RequestId,
-    ) -> Result<Option<v1::Position>, RpcError> {
-        let old = batch.old.iter().map(|old| OldState { group: 0, ..old.clone() }).collect();
-        let mut together = Batch { key_outcomes: batch.key_outcomes.clone(), old };
-        let position = self.decide(&mut together, checked, series, false).await?;
-
-        let decided = together.key_outcomes.iter().zip(&batch.key_outcomes).filter(|(_, it)| it.outcome.is_none());
-        let has = |outcome| decided.clone().any(|(decided, _)| decided.outcome == Some(outcome));
-        if !has(UndoOutcome::CommitKept) {
-            *batch = together;
-            return Ok(position);
-        }
-        if has(UndoOutcome::Changed) {
-            return Err(RpcError::not_ready(UNDO, "a selected key was written meanwhile"));
-        }
-        // A key stays for another reason than a write.
-        self.decide(batch, checked, series, false).await
-    }
-
     /// Gives all keys of the batch an outcome. Returns the position of the commit, if there is one.
-    async fn decide(
-        &self,
-        batch: &mut Batch,
-        checked: Lsn,
-        series: RequestId,
-        is_dry_run: bool,
-    ) -> Result<Option<v1::Position>, RpcError> {
+    async fn decide(&self, batch: &mut Batch, commits: Commits) -> Result<Option<v1::Position>, RpcError> {
+        let Commits { checked, is_dry_run, .. } = commits;
         if batch.old.is_empty() {
             return Ok(None);
         }
-        let written = self.write(Revert { checked, keys: std::mem::take(&mut batch.old), is_dry_run }, series).await?;
+        let written = self.write(Revert { checked, keys: std::mem::take(&mut batch.old), is_dry_run }, commits).await?;
 
         let undecided = batch.key_outcomes.iter_mut().filter(|key_outcome| key_outcome.outcome.is_none());
         for (key_outcome, reverted) in undecided.zip(&written.reverted) {
@@ -277,10 +280,13 @@ impl Undo {
         Ok(has_written.then(|| written.committed.position.into()))
     }
 
-    async fn write(&self, revert: Revert, series: RequestId) -> Result<AcknowledgedWrite, RpcError> {
-        let request_id = Some(random_request_id()?.in_series_of(series));
-        let request =
-            WriteRequest { request_id, flow: Flow::Undo, ..WriteRequest::new(Action::Revert(Arc::new(revert))) };
+    async fn write(&self, revert: Revert, commits: Commits) -> Result<AcknowledgedWrite, RpcError> {
+        let new_id = || random_request_id().map(|random| undo_request_id(commits.series, random, commits.are_bulk));
+        let mut request = WriteRequest {
+            request_id: Some(new_id()?),
+            flow: Flow::Undo,
+            ..WriteRequest::new(Action::Revert(Arc::new(revert)))
+        };
         let visible = || self.database.view().engine.as_ref().map(|engine| engine.visible().get());
         loop {
             let before = visible();
@@ -288,6 +294,8 @@ impl Undo {
             let deadline = Instant::now() + self.database.commit_deadline();
             match self.database.write_one(origin, request.clone(), deadline).await {
                 Err(error) if error.reason == Reason::RateLimited => sleep(RATE_LIMIT_PAUSE).await,
+                // The id of a bulk commit has only four random bytes.
+                Err(error) if error.reason == Reason::RequestIdReused => request.request_id = Some(new_id()?),
                 // It has waited behind other clients, and the cluster makes progress.
                 Err(error) if error.reason == Reason::QueueFull && visible() != before => {}
                 written => return written,
@@ -298,14 +306,29 @@ impl Undo {
 
 impl Pass {
     async fn read(log: &mut Log, order: &Arc<Order>, start: Bytes) -> Result<Self, RpcError> {
+        let mut pass = Self::fill(log, Plan::new(Arc::clone(order), start, PLAN_BYTES_MAX)).await?;
+        Ok(run_blocking(move || Self { key_outcomes: pass.plan.take_key_outcomes().collect(), ..pass }).await)
+    }
+
+    /// The pass for the keys that this one has left out because they are tied.
+    async fn read_tied(&mut self, log: &mut Log) -> Result<Option<Self>, RpcError> {
+        let Some(plan) = self.plan.take_tied() else { return Ok(None) };
+        let pass = Self::fill(log, plan).await?;
+        let decide = move || Self { key_outcomes: whole::key_outcomes(&pass.plan, &HashMap::new()).into(), ..pass };
+        Ok(Some(run_blocking(decide).await))
+    }
+
+    /// Shows the WAL to `plan`. The pass has no outcomes yet.
+    async fn fill(log: &mut Log, plan: Plan) -> Result<Self, RpcError> {
+        let after = plan.order.selection.after;
         let mut pass = Self {
-            plan: Plan::new(Arc::clone(order), start, PLAN_BYTES_MAX),
+            plan,
             key_outcomes: VecDeque::new(),
             group_bytes_max: max_commit_bytes(log.engine.wal().segment_size()).min(GROUP_BYTES_MAX),
             reused_leases: HashMap::new(),
         };
         let end = log.end.lsn;
-        let mut cursor = Cursor::new(order.selection.after, end);
+        let mut cursor = Cursor::new(after, end);
         while let Some(records) = log.next(&mut cursor).await? {
             let engine = log.engine.clone();
             pass = run_blocking(move || {
@@ -313,24 +336,15 @@ impl Pass {
             })
             .await?;
         }
-
-        run_blocking(move || {
-            pass.key_outcomes = if pass.plan.order.options.whole_commits {
-                whole::key_outcomes(&pass.plan, &HashMap::new()).into()
-            } else {
-                pass.plan.take_key_outcomes().collect()
-            };
-            Ok(pass)
-        })
-        .await
+        Ok(pass)
     }
 
     /// Blocks on IO.
     fn note(&mut self, record: &DecodedRecord, engine: &Engine, end: Lsn) -> Result<(), RpcError> {
         let Record::Commit(commit) = &record.record else { return Ok(()) };
         self.plan.note(record);
-        if self.plan.order.options.whole_commits && self.plan.overflows() {
-            return Err(too_much("the selection has too many writes"));
+        if self.plan.overflows() {
+            return Err(too_much("too many writes belong to commits that must stay whole"));
         }
 
         for lease in removed_leases(commit) {
@@ -344,41 +358,6 @@ impl Pass {
             )));
         }
         Ok(())
-    }
-
-    fn may_split(&self) -> bool {
-        self.plan.order.refuses_splits && self.plan.has_transactions
-    }
-
-    /// Says how the undo would split a commit, if it must not. This must be the first pass, with all its keys.
-    async fn find_split(&self, log: &mut Log) -> Result<Option<String>, RpcError> {
-        if !self.may_split() || !self.plan.has_other_writes {
-            return Ok(None);
-        }
-
-        let order = &self.plan.order;
-        let mut finder = SplitFinder::default();
-        self.key_outcomes.iter().for_each(|key_outcome| finder.note(key_outcome));
-        let mut next = self.plan.next.clone();
-        while let Some(start) = next {
-            let pass = Self::read(log, order, start).await?;
-            pass.key_outcomes.iter().for_each(|key_outcome| finder.note(key_outcome));
-            next = pass.plan.next;
-        }
-        if !finder.keeps_any() {
-            return Ok(None);
-        }
-
-        let finder = Arc::new(finder);
-        let mut cursor = Cursor::new(order.selection.after, order.selection.until);
-        while let Some(records) = log.next(&mut cursor).await? {
-            let (finder, order) = (Arc::clone(&finder), Arc::clone(order));
-            let checked = run_blocking(move || records.iter().try_for_each(|it| finder.check(&order.selection, it)));
-            if let Err(why) = checked.await {
-                return Ok(Some(why));
-            }
-        }
-        Ok(None)
     }
 
     fn has_more(&self) -> bool {
@@ -495,9 +474,7 @@ impl Pass {
 }
 
 fn too_much(what: &str) -> RpcError {
-    refused(format!(
-        "nothing was changed: for --whole-commits, {what}; undo shorter ranges, the newest first, or give --split-commits"
-    ))
+    refused(format!("nothing was changed: {what}; undo shorter ranges, the newest first, or give --split-commits"))
 }
 
 fn is_left(outcome: UndoOutcome) -> bool {

@@ -54,8 +54,6 @@ pub(super) struct KeyOutcome {
     pub group: usize,
     pub changed_by: Option<Arc<v1::CommitSummary>>,
     pub effect_remains: bool,
-    /// A later write at this LSN keeps the selected ones before it; invalid if there is no such write.
-    pub kept_below: Lsn,
     pub is_leased: bool,
 }
 
@@ -134,10 +132,7 @@ impl KeyHistory {
         };
 
         let remains = |(lsn, write): &(Lsn, Write)| write.is_selected() && start.is_none_or(|start| *lsn < start);
-        let mut from_later_write = self.effective().skip_while(|(_, write)| matches!(write, Write::Selected));
-        let later = from_later_write.next().filter(|_| from_later_write.any(|(_, write)| write.is_selected()));
         KeyOutcome {
-            kept_below: later.filter(|_| !self.is_lock).map_or(Lsn::INVALID, |(lsn, _)| *lsn),
             key,
             before: start.unwrap_or(self.writes[0].0),
             outcome,

@@ -1,6 +1,9 @@
 //! Collects the history of each selected key from the WAL. It does no IO.
 //!
 //! A plan has only as many keys as fit into its memory. The next plan reads the same WAL for the keys that follow.
+//!
+//! A commit that must go back whole *ties* its selected keys. Those depend on each other, so they get one plan of their own, which
+//! must fit. All other keys go back one by one, and may be any number.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashSet};
@@ -15,6 +18,7 @@ use understudy_types::lock_protocol::may_be_lock_key;
 use understudy_types::{Lsn, RequestId};
 use understudy_wal::{CommitRecord, DecodedRecord, Op, Record};
 
+use super::bulk::is_bulk;
 use super::key_history::{KeyHistory, KeyOutcome, Write};
 use super::selection::{Selection, heading, is_in_series, keep_common};
 use super::sources::Sources;
@@ -32,8 +36,6 @@ pub(super) struct Order {
     pub options: v1::UndoOptions,
     /// The keys to which other clusters subscribe.
     pub published: KeySet,
-    /// Neither an option nor a series has decided what becomes of a commit that cannot go back whole.
-    pub refuses_splits: bool,
     /// `None` with `include_not_streaming`.
     pub sources: Option<Sources>,
 }
@@ -58,13 +60,16 @@ pub(super) struct Plan {
     /// This and the following fields describe the whole selection.
     pub summary: v1::UndoPlan,
     pub common_prefix: Option<Bytes>,
-    /// A selected commit has several selected keys.
-    pub has_transactions: bool,
-    /// A commit that is neither selected nor of this undo has written in the range of the selected keys.
-    pub has_other_writes: bool,
-    /// Only for whole commits: those that also have keys that are not selected, and those of expiry.
+    /// With `split_commits`: a selected commit would otherwise tie its keys.
+    pub may_split: bool,
+    tied: HashSet<Bytes>,
+    tied_bytes: usize,
+    /// This is the plan of [`Self::take_tied`], which knows `tied` from its start.
+    is_of_tied: bool,
+    /// Only in the plan of the tied keys: the commits that tie them, and those of them that must stay because they also have keys
+    /// that are not selected.
+    pub whole_commits: HashSet<Lsn>,
     pub cut: HashSet<Lsn>,
-    pub expiries: HashSet<Lsn>,
     /// `None` while nothing is selected.
     scope: Option<[u8; 16]>,
     first_request: Option<RequestId>,
@@ -75,8 +80,17 @@ impl Plan {
         Self { order, start, bytes_max, ..Self::default() }
     }
 
+    /// Whether the tied keys need more memory than one plan has.
     pub fn overflows(&self) -> bool {
-        self.next.is_some() || self.bytes > self.bytes_max
+        self.tied_bytes > self.bytes_max || (self.is_of_tied && (self.next.is_some() || self.bytes > self.bytes_max))
+    }
+
+    /// An empty plan for the tied keys, if there are any. It must see the same records as this one has. Call
+    /// [`Self::take_key_outcomes`] first.
+    pub fn take_tied(&mut self) -> Option<Self> {
+        let tied = std::mem::take(&mut self.tied);
+        let empty = Self::new(Arc::clone(&self.order), Bytes::new(), self.bytes_max);
+        (!tied.is_empty()).then_some(Self { tied, is_of_tied: true, ..empty })
     }
 
     /// The series of the commits that undo the selection. It does not depend on how the bounds were given, so a call with
@@ -91,8 +105,9 @@ impl Plan {
         Some(RequestId::new(id))
     }
 
-    /// Takes the keys, each as a group of its own.
+    /// Takes the keys that are not tied, each as a group of its own.
     pub fn take_key_outcomes(&mut self) -> impl Iterator<Item = KeyOutcome> + use<> {
+        self.keys.retain(|key, _| !self.tied.contains(key));
         let keys = std::mem::take(&mut self.keys).into_iter().enumerate();
         keys.map(|(index, (key, history))| history.key_outcome(key, index, |_| false))
     }
@@ -130,7 +145,6 @@ impl Plan {
             if is_selected {
                 self.add(op);
             }
-            self.has_other_writes |= is_copy || (!is_selected && !is_own);
             let Some(history) = self.keys.get_mut(key) else { continue };
 
             let run_start = || history.run_start(|_| false);
@@ -142,8 +156,8 @@ impl Plan {
             };
             let write = match restored {
                 Some(before) if !is_selected => Write::Undo(before),
-                // For whole commits, a selected undo must count alike on all its keys.
-                Some(before) if !options.whole_commits && run_start() == Some(before) => Write::Undo(before),
+                // A selected undo must count alike on all keys that it ties.
+                Some(before) if !self.is_of_tied && run_start() == Some(before) => Write::Undo(before),
                 None if !is_selected => Write::Other(Some(Arc::clone(&by))),
                 None if is_copy && !options.include_subscribed => Write::Subscribed(Arc::clone(&by)),
                 Some(_) | None => Write::Selected,
@@ -155,7 +169,7 @@ impl Plan {
             history.is_leased = matches!(op, Op::Put { meta, .. } if meta.lease().is_some());
 
             self.bytes -= bytes_of(key, history);
-            history.push(record.end, write, options.whole_commits);
+            history.push(record.end, write, self.is_of_tied);
             self.bytes += bytes_of(key, history);
             self.shrink();
         }
@@ -180,17 +194,29 @@ impl Plan {
             self.scope = Some(hash(&[head.as_bytes(), &selection.keys.start[..]].concat()));
         }
 
-        // The keys that expire in one commit have nothing to do with each other.
-        let is_expiry = *writer == Writer::Expiry;
-        let is_cut = !is_expiry && summary.puts + summary.deletes < commit.ops.len() as u64;
-        if options.whole_commits && is_expiry {
-            self.expiries.insert(lsn);
-        }
-        if options.whole_commits && is_cut {
-            self.cut.insert(lsn);
+        let selected_keys = summary.puts + summary.deletes;
+        let is_cut = *writer != Writer::Expiry && selected_keys < commit.ops.len() as u64;
+        // The writes of a subscription stay on all their keys alike.
+        let stays = matches!(writer, Writer::Subscription(_)) && !options.include_subscribed;
+        let is_transaction = selected_keys > 1 && !stays && !is_bulk(commit, writer);
+        let ties_keys = if options.whole_commits {
+            is_cut || (selected_keys > 1 && *writer != Writer::Expiry)
+        } else {
+            is_transaction && !options.split_commits
+        };
+
+        if ties_keys && self.is_of_tied {
+            self.whole_commits.insert(lsn);
+            self.cut.extend((is_cut && options.whole_commits).then_some(lsn));
+        } else if ties_keys {
+            for key in commit.ops.iter().map(Op::key).filter(|key| selection.keys.contains(key)) {
+                if self.tied.insert(Bytes::copy_from_slice(key)) {
+                    self.tied_bytes += ENTRY_BYTES + key.len() + WRITE_BYTES;
+                }
+            }
         }
 
-        self.has_transactions |= !is_expiry && summary.puts + summary.deletes > 1;
+        self.may_split |= is_transaction && !ties_keys;
         self.summary.cut_commits += u64::from(is_cut);
         self.summary.commits += 1;
         self.summary.last = Some(summary);
@@ -200,6 +226,9 @@ impl Plan {
     fn add(&mut self, op: &Op) {
         let key = op.key();
         keep_common(self.common_prefix.get_or_insert_with(|| Bytes::copy_from_slice(key)), key);
+        if self.is_of_tied && !self.tied.contains(key) {
+            return;
+        }
         if *key < self.start || self.next.as_ref().is_some_and(|next| key >= next) || self.keys.contains_key(key) {
             return;
         }

@@ -3,7 +3,6 @@
 //! The undo's write gets the newest stamp, so it would win in every cluster over later work that has not arrived here. A subscription
 //! must therefore have applied all that its source had when the undo began. Its state alone is no proof: a cut link is noticed late.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -55,15 +54,15 @@ impl Sources {
 }
 
 /// The subscriptions to keys that the undo may write. The keys from `unplanned` on have no outcome yet.
-pub(super) fn overlapping(
+pub(super) fn overlapping<'a>(
     engine: &Engine,
-    key_outcomes: &VecDeque<KeyOutcome>,
+    key_outcomes: &(impl Iterator<Item = &'a KeyOutcome> + Clone),
     unplanned: Option<&[u8]>,
 ) -> Vec<ReplicationName> {
     let catalog = engine.catalog().get();
     let found = catalog.subscriptions.iter().filter(|(_, Subscription { keys, .. })| {
         let is_written =
-            key_outcomes.iter().any(|key_outcome| key_outcome.outcome.is_none() && keys.contains(&key_outcome.key));
+            key_outcomes.clone().any(|key_outcome| key_outcome.outcome.is_none() && keys.contains(&key_outcome.key));
         is_written || unplanned.is_some_and(|start| keys.first_from(start).is_some())
     });
     found.map(|(name, _)| name.clone()).collect()

@@ -1,4 +1,4 @@
-//! Finds the commits that can be taken back with all their keys. It does no IO.
+//! Finds which of the commits that must stay whole can be taken back. It does no IO.
 //!
 //! A commit stays if one of its keys must. It then is later work for the earlier commits on all its keys, which stay too. The
 //! other commits join their keys into groups, each of which the sequencer writes atomically or not at all.
@@ -12,7 +12,8 @@ use understudy_types::Lsn;
 use super::key_history::{KeyOutcome, Write};
 use super::plan::Plan;
 
-/// The outcomes of all keys, ordered by their groups. The `refused` keys cannot get their old state, for the given reasons.
+/// The outcomes of the keys of [`Plan::take_tied`], ordered by their groups. The `refused` keys cannot get their old state, for
+/// the given reasons.
 pub(super) fn key_outcomes(plan: &Plan, refused: &HashMap<Bytes, UndoOutcome>) -> Vec<KeyOutcome> {
     // Keys are known by their index. The writes to a key stay up to its floor.
     let mut floors = vec![Lsn::INVALID; plan.keys.len()];
@@ -24,7 +25,7 @@ pub(super) fn key_outcomes(plan: &Plan, refused: &HashMap<Bytes, UndoOutcome>) -
         for (lsn, write) in history.effective() {
             if !matches!(write, Write::Selected) {
                 floors[index] = floors[index].max(*lsn);
-            } else if !plan.expiries.contains(lsn) {
+            } else if plan.whole_commits.contains(lsn) {
                 commits.entry(*lsn).or_default().push(index);
             }
         }

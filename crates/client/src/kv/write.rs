@@ -82,6 +82,13 @@ requests! {
 }
 
 impl Request {
+    /// Such a request is a bulk command, like [`Client::delete_range`].
+    fn only_deletes_range(&self) -> bool {
+        let Self::Txn(request) = self else { return false };
+        let Some(txn) = &request.txn else { return false };
+        txn.compares.is_empty() && matches!(txn.then[..], [v1::Step { step: Some(v1::step::Step::DeleteRange(_)) }])
+    }
+
     /// The request id and the durability level, where the message has them.
     fn delivery_fields(&mut self) -> (Option<&mut Bytes>, Option<&mut i32>) {
         match self {
@@ -169,6 +176,9 @@ impl Write {
     pub fn decode(method: &str, message: Bytes) -> Result<Self, Error> {
         let mut request = Request::decode(method, message).map_err(Error::invalid)?;
         let mut delivery = Delivery::new();
+        if request.only_deletes_range() {
+            delivery.request_id = delivery.request_id.marked_as_bulk();
+        }
         if let Some(given) = request.delivery_fields().0
             && let Some(request_id) = convert::request_id(given)?
         {
@@ -226,5 +236,26 @@ impl Client {
         let sent_at = SystemTime::now();
         let answer = self.write(write.delivery, send).await;
         answer.map_err(|error| error.with_doubt(|| InDoubt { write, sent_at }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Compare, Keys, Step, Txn};
+
+    #[test]
+    fn only_a_plain_range_deletion_is_marked_as_bulk() {
+        let deletion = || Txn::new().then(Step::delete_range(Keys::prefix("a")));
+        for (txn, is_bulk) in [
+            (deletion(), true),
+            (deletion().then(Step::put("b", "")), false),
+            (deletion().when(Compare::absent("b")), false),
+            (Txn::new().then(Step::put("b", "")), false),
+        ] {
+            let request = v1::TxnRequest { txn: txn.into_write().unwrap().txn().cloned(), ..Default::default() };
+            let write = Write::decode("Kv/Txn", request.encode_to_vec().into()).unwrap();
+            assert_eq!(write.delivery.request_id.is_bulk(), is_bulk, "{request:?}");
+        }
     }
 }

@@ -43,6 +43,11 @@ impl Writer {
     }
 }
 
+/// For a commit that changes keys of the users: whether it deletes them because their lease was revoked or has expired.
+pub fn ends_lease(commit: &CommitRecord) -> bool {
+    commit.system.iter().any(|op| tables::lease_of(op.key()).is_some())
+}
+
 /// The keys of a commit that belong to a lock or an election, before the commit or after it.
 pub fn lock_keys(commit: &CommitRecord) -> HashSet<Bytes> {
     let moved = commit.system.iter().filter_map(|op| tables::attachment(op.key()));

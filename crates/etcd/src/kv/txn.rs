@@ -6,6 +6,7 @@
 
 use tonic::Status;
 use understudy_api::error::{Reason, RpcError};
+use understudy_database::write::random_request_id;
 use understudy_engine::{Item, StepResult};
 use understudy_etcd_api::etcdserverpb::request_op::Request as Operation;
 use understudy_etcd_api::etcdserverpb::response_op::Response as Outcome;
@@ -13,6 +14,7 @@ use understudy_etcd_api::etcdserverpb::{
     DeleteRangeResponse, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
     TxnResponse,
 };
+use understudy_types::RequestId;
 use understudy_types::limits::TXN_RESULT_BYTES_MAX;
 
 use super::range::Selection;
@@ -39,7 +41,9 @@ impl Backend {
             apart.extend(ranges.into_iter().zip(answers));
         }
         let revisions = self.revisions()?;
-        let answer = self.write(call, &revisions, steps::txn(&request, &revisions, true).map_err(translate)?).await;
+        let txn = steps::txn(&request, &revisions, true).map_err(translate)?;
+        let bulk_id = only_deletes_range(&request).then(random_request_id).transpose().map_err(translate)?;
+        let answer = self.write(call, &revisions, txn, bulk_id.map(RequestId::marked_as_bulk)).await;
         let answer = answer.map_err(|error| match has_operation(&request, deletes_range) {
             true => translate_for_range_deletion(error),
             false => self.translate_for_write(error),
@@ -97,6 +101,11 @@ fn has_operation(txn: &TxnRequest, is_wanted: fn(&Operation) -> bool) -> bool {
 
 fn deletes_range(operation: &Operation) -> bool {
     matches!(operation, Operation::RequestDeleteRange(delete) if !delete.range_end.is_empty())
+}
+
+/// Such a request is a bulk command, of which an undo may take back a part.
+fn only_deletes_range(txn: &TxnRequest) -> bool {
+    txn.compare.is_empty() && matches!(&txn.success[..], [RequestOp { request: Some(only) }] if deletes_range(only))
 }
 
 /// Collects the ranges of all branches, and finds out whether any branch writes.

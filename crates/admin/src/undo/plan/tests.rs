@@ -18,8 +18,11 @@ fn commit(lsn: u64, user: &str, request_id: Option<RequestId>, keys: &[impl ToSt
     DecodedRecord { start: Lsn::new(lsn - 1), end, timeline: TimelineId::FIRST, time_us: lsn.cast_signed(), record }
 }
 
+/// No key is tied.
 fn plan_of(selection: &Selection, records: &[DecodedRecord], start: Bytes, bytes_max: usize) -> Plan {
-    let mut plan = Plan::new(Arc::new(Order { selection: selection.clone(), ..Order::default() }), start, bytes_max);
+    let options = v1::UndoOptions { split_commits: true, ..Default::default() };
+    let order = Order { selection: selection.clone(), options, ..Order::default() };
+    let mut plan = Plan::new(Arc::new(order), start, bytes_max);
     records.iter().for_each(|record| plan.note(record));
     plan
 }
@@ -102,25 +105,40 @@ fn locks_and_the_writes_of_subscriptions_stay_unless_they_are_included() {
 
 proptest! {
     #[test]
-    fn a_commit_goes_back_in_one_group_unless_something_stops_one_of_its_keys(
-        commits in vec(("x|x|x|y", vec("a[a-f]|a[g-l]|a[m-r]|[ab]", 1..3)), 0..15),
+    fn a_commit_goes_back_in_one_group_unless_it_is_bulk_or_something_stops_one_of_its_keys(
+        commits in vec(("x|x|x|y", any::<bool>(), vec("a[a-f]|a[g-l]|a[m-r]|[ab]", 1..4)), 0..15),
+        whole_commits: bool,
     ) {
-        let mut plan = plan_with(v1::UndoOptions { whole_commits: true, ..Default::default() }, "a");
         let numbered: Vec<_> = (1..).zip(&commits).collect();
-        numbered.iter().for_each(|(lsn, (user, keys))| plan.note(&commit(*lsn, user, None, keys)));
-        let key_outcomes = whole::key_outcomes(&plan, &HashMap::from([("aa".into(), UndoOutcome::Locked)]));
+        let id = |is_bulk: bool| is_bulk.then_some(RequestId::new([1; 16]).marked_as_bulk());
+        let records: Vec<_> = numbered.iter().map(|(lsn, (user, is_bulk, keys))| commit(*lsn, user, id(*is_bulk), keys)).collect();
+
+        let mut plan = plan_with(v1::UndoOptions { whole_commits, ..Default::default() }, "a");
+        records.iter().for_each(|record| plan.note(record));
+        let mut key_outcomes = Vec::from_iter(plan.take_key_outcomes());
+        key_outcomes.iter_mut().filter(|it| it.key == "aa").for_each(|it| it.leave(UndoOutcome::Locked));
+        key_outcomes.iter_mut().for_each(|it| it.group += 1_000);
+        if let Some(mut tied) = plan.take_tied() {
+            records.iter().for_each(|record| tied.note(record));
+            key_outcomes.extend(whole::key_outcomes(&tied, &HashMap::from([("aa".into(), UndoOutcome::Locked)])));
+        }
+        prop_assert_eq!(key_outcomes.iter().map(|it| &it.key).collect::<HashSet<_>>().len(), key_outcomes.len());
 
         let mut stopped = vec!["aa", "b"];
-        for (lsn, (user, keys)) in numbered.into_iter().rev() {
+        for (lsn, (user, is_bulk, keys)) in numbered.into_iter().rev() {
             let goes_back = |key_outcome: &&KeyOutcome| target(key_outcome).is_ok_and(|before| before.get() <= lsn);
-            let group_of = |key: &String| key_outcomes.iter().filter(goes_back).find(|it| it.key == *key).map(|it| it.group);
-            let groups: HashSet<_> = keys.iter().map(group_of).collect();
-            prop_assert_eq!(groups.len(), 1);
+            let group_of = |key: &&str| key_outcomes.iter().filter(goes_back).find(|it| it.key == *key).map(|it| it.group);
 
-            let stays = user != "x" || keys.iter().any(|key| stopped.contains(&key.as_str()));
-            prop_assert_eq!(groups.contains(&None), stays);
-            if stays {
-                stopped.extend(keys.iter().map(String::as_str));
+            let keys: Vec<_> = keys.iter().map(String::as_str).filter(|key| whole_commits || *key != "b").collect();
+            for together in keys.chunk_by(|_, _| whole_commits || !is_bulk) {
+                let groups: HashSet<_> = together.iter().map(group_of).collect();
+                prop_assert_eq!(groups.len(), 1);
+
+                let stays = user != "x" || together.iter().any(|key| stopped.contains(key));
+                prop_assert_eq!(groups.contains(&None), stays);
+                if stays {
+                    stopped.extend(together);
+                }
             }
         }
     }
@@ -153,6 +171,17 @@ proptest! {
             next = plan.next;
         }
         prop_assert_eq!(found, Vec::from_iter(expected));
+    }
+}
+
+#[test]
+fn only_the_tied_keys_must_fit_into_one_plan() {
+    let keys = Vec::from_iter(0..100);
+    for (request_id, overflows) in [(Some(RequestId::new([1; 16]).marked_as_bulk()), false), (None, true)] {
+        let mut plan = Plan { bytes_max: 10 * ENTRY_BYTES, ..plan_with(v1::UndoOptions::default(), "") };
+        plan.note(&commit(1, "x", None, &["a", "b"]));
+        plan.note(&commit(2, "x", request_id, &keys));
+        assert_eq!(plan.overflows(), overflows);
     }
 }
 

@@ -155,11 +155,19 @@ impl UndoSummary {
         Ok(())
     }
 
+    /// Whether a key stays only because its commit is not split, although the user has not chosen that.
+    fn keeps_commit_unasked(&self) -> bool {
+        !self.options.whole_commits && self.counts.contains_key(&UndoOutcome::CommitKept)
+    }
+
     fn print_consequences(&self) {
         let cut = self.plan.as_ref().map_or(0, |plan| plan.cut_commits);
         if self.remaining > 0 {
             let keys = counted(self.remaining, "key");
             print_note(format!("warning: the undo is partial: selected writes stay in effect on {keys}"));
+        }
+        if self.keeps_commit_unasked() {
+            print_note("note: a transaction goes back whole or not at all; --split-commits takes back its other keys");
         }
         if cut > 0 {
             let commits = counted(cut, "commit");
@@ -190,6 +198,8 @@ impl UndoSummary {
             outcomes.map(|outcome| self.counts.get(&outcome).copied().unwrap_or(0));
         let left = self.keys() - restored - deleted - expired - done;
         let has_writes = restored + deleted + expired > 0;
+        let needs_action =
+            self.applies && (self.counts.contains_key(&UndoOutcome::Locked) || self.keeps_commit_unasked());
 
         let begun = self.begun.map(Position::from);
         let apply_command = self.command().filter(|_| !self.applies);
@@ -233,7 +243,8 @@ impl UndoSummary {
             "apply_command": apply_command,
             "undo_command": undo_command,
         });
-        let exit = if fails_if_incomplete && self.remaining > 0 { Exit::Negative } else { Exit::Done };
+        let exit =
+            if needs_action || (fails_if_incomplete && self.remaining > 0) { Exit::Negative } else { Exit::Done };
         Report::new(unlisted.to_owned() + &text, json).exit(exit)
     }
 }

@@ -50,10 +50,10 @@ pub struct UndoArgs {
     /// Show the present and the old value of each listed key
     #[arg(long)]
     pub values: bool,
-    /// Take each commit back atomically with all its keys, or not at all
+    /// Split no commit, not even one of a bulk command or one of which --prefix selects a part
     #[arg(long)]
     pub whole_commits: bool,
-    /// Take back the other keys of a commit of which a later write keeps some; this can split a transaction
+    /// Take back the other keys of a commit of which some must stay; this can split a transaction
     #[arg(long, conflicts_with = "whole_commits")]
     pub split_commits: bool,
     /// If the old state of some keys is not known any more, restore the others
