@@ -36,10 +36,12 @@ pub enum Task {
     Claims,
     /// Reports commits that the replaced cluster has archived, and that this one lacks.
     LostCommits,
+    /// The primary shows in the repository that the cluster runs.
+    LivenessNote,
 }
 
 impl Task {
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Backup,
         Self::Repository,
         Self::Hook,
@@ -54,6 +56,7 @@ impl Task {
         Self::RepositoryAccess,
         Self::Claims,
         Self::LostCommits,
+        Self::LivenessNote,
     ];
 
     pub const fn as_str(self) -> &'static str {
@@ -72,6 +75,7 @@ impl Task {
             Self::RepositoryAccess => "repository_access",
             Self::Claims => "claims",
             Self::LostCommits => "lost_commits",
+            Self::LivenessNote => "liveness_note",
         }
     }
 }

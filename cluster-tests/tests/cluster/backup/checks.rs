@@ -94,7 +94,7 @@ async fn the_scheduled_check_mends_the_repository_without_an_operator() -> Resul
         let knows = |name: &String| (!view.answer(name)?.repository_health()?.failing).then_some(());
         cluster.names().iter().try_for_each(knows)
     };
-    cluster.wait_for("all nodes to know of the empty repository", WAIT_MAX, all_know).await?;
+    cluster.wait_for("all nodes to know of the repository", WAIT_MAX, all_know).await?;
     at(&cluster, &["backup", "create"]).await?;
     let status = at(&cluster, &["status"]).await?;
     ensure!(!status.contains("not possible"), "{status}");
@@ -115,10 +115,10 @@ async fn the_scheduled_check_mends_the_repository_without_an_operator() -> Resul
     at(&cluster, &["config", "set", "verify_interval=1s"]).await?;
     cluster.wait_for_log(&cluster.wait_settled().await?, "stored a wal segment again").await?;
     let has_scheduled_backup = async || {
-        ensure!(at(&cluster, &["backup", "list"]).await?.contains("scheduled"));
+        ensure!(at(&cluster, &["backup", "list"]).await?.matches("scheduled").count() >= 2);
         Ok(())
     };
-    eventually("a second backup", has_scheduled_backup).await?;
+    eventually("a new backup", has_scheduled_backup).await?;
     let mended = wait_for_health(&cluster, "the end of the failure", |health| !health.failing).await?;
     wait_for_health(&cluster, "the next check", |health| !health.failing && health.check_time != mended.check_time)
         .await?;
@@ -126,7 +126,7 @@ async fn the_scheduled_check_mends_the_repository_without_an_operator() -> Resul
     Harm::Deleted.inflict(&newest(archive.dir(), "/backups/")?, 0)?;
     cluster.wait_for_log(&cluster.wait_settled().await?, "has disappeared from").await?;
     // The status follows the log by up to a heartbeat, so its health may still be that from before the loss.
-    eventually("a third backup", has_scheduled_backup).await?;
+    eventually("another new backup", has_scheduled_backup).await?;
     wait_for_health(&cluster, "the end of the second failure", |health| !health.failing).await?;
 
     archive.take_away()?;
@@ -140,9 +140,10 @@ async fn the_scheduled_check_mends_the_repository_without_an_operator() -> Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn the_span_keeps_its_beginning_and_another_archive_mode_gets_a_backup() -> Result<()> {
     let cluster = Cluster::start(&single_node()).await?;
+    cluster.wait_settled().await?;
+    at(&cluster, &["config", "set", "archive_mode=always"]).await?;
     let archive = Archive::begin(&cluster).await?;
-    at(&cluster, &["config", "set", "archive_mode=always", "archive_timeout=0"]).await?;
-    at(&cluster, &["backup", "create"]).await?;
+    at(&cluster, &["config", "set", "archive_timeout=0"]).await?;
     let first = wait_for_health(&cluster, "a span", |health| health.restorable_from.is_some()).await?;
 
     at(&cluster, &["put", "ahead of the archive", "value"]).await?;
@@ -184,21 +185,28 @@ async fn doctor_fails_while_the_newest_backup_cannot_be_replaced() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn doctor_fails_while_the_primary_would_miss_a_fence() -> Result<()> {
+async fn doctor_fails_while_the_primary_would_miss_a_fence_or_cannot_store_its_liveness_note() -> Result<()> {
     let cluster = Cluster::start(&single_node()).await?;
     let archive = Archive::begin(&cluster).await?;
     eventually("a sign of life", async || newest(archive.dir(), "/alive/").map(drop)).await?;
     let note = newest(archive.dir(), "/alive/")?;
 
-    // A link to itself cannot be listed, even by root.
-    let lifecycle = note.parent().context("a directory")?.with_file_name("fate");
-    std::os::unix::fs::symlink(&lifecycle, &lifecycle)?;
-    let fails = |view: &View| Some(view.primary()?.task_problems.iter().any(|it| it.task == "claims"));
-    cluster.wait_for("the failure", WAIT_MAX, |view| fails(view)?.then_some(())).await?;
-    refused_at(&cluster, &["doctor"], "").await?;
+    let alive = note.parent().context("a directory")?;
+    for (task, folder) in [("liveness_note", alive.to_owned()), ("claims", alive.with_file_name("fate"))] {
+        if folder.exists() {
+            std::fs::remove_dir_all(&folder)?;
+        }
+        // A link to itself cannot be listed or written, even by root.
+        std::os::unix::fs::symlink(&folder, &folder)?;
+        // A changed setting makes a liveness note due.
+        at(&cluster, &["config", "set", "backup_keep=90"]).await?;
+        let fails = |view: &View| Some(view.primary()?.task_problems.iter().any(|it| it.task == task));
+        cluster.wait_for("the failure", WAIT_MAX, |view| fails(view)?.then_some(())).await?;
+        refused_at(&cluster, &["doctor"], "").await?;
 
-    std::fs::remove_file(&lifecycle)?;
-    cluster.wait_for("its end", WAIT_MAX, |view| (!fails(view)?).then_some(())).await?;
+        std::fs::remove_file(&folder)?;
+        cluster.wait_for("its end", WAIT_MAX, |view| (!fails(view)?).then_some(())).await?;
+    }
     cluster.finish().await
 }
 
@@ -233,7 +241,7 @@ async fn doctor_names_the_candidates_that_do_not_see_the_repository() -> Result<
     eventually("doctor to name the standby", is_named).await?;
 
     let shared = own(standby).join("archive");
-    std::fs::remove_dir(&shared)?;
+    std::fs::remove_dir_all(&shared)?;
     std::os::unix::fs::symlink(own(&primary).join("archive"), shared)?;
     let passes = async || {
         at(&cluster, &["backup", "create"]).await?;

@@ -9,7 +9,7 @@ use cluster_tests::cluster::{Cluster, WAIT_MAX};
 use futures::{StreamExt, TryStreamExt, stream};
 use understudy_backup::repository::lifecycle::{LivenessNote, Outcome};
 use understudy_backup::repository::{Encryption, Repository};
-use understudy_types::{Lsn, SystemId, unix_ms};
+use understudy_types::{ClusterVersion, Lsn, SystemId, unix_ms};
 
 use super::archive::Archive;
 use super::fences::{one_node, shell, with_backup};
@@ -78,18 +78,17 @@ impl Evidence {
             }
             Self::PromotionWithoutIntent => note("promoted")?,
             Self::MovedArchive => {
-                repository
-                    .note_move(&LivenessNote {
-                        archive_url: url + "-moved",
-                        has_moved: true,
-                        time_ms: unix_ms(),
-                        ..LivenessNote::default()
-                    })
-                    .await?;
+                let moved = LivenessNote {
+                    archive_url: url + "-moved",
+                    has_moved: true,
+                    time_ms: unix_ms(),
+                    ..LivenessNote::default()
+                };
+                repository.note_move(&moved, ClusterVersion::NEWEST).await?;
             }
             Self::UnarchivedWal => {
                 let seen = LivenessNote { archive_url: url, written: Lsn::new(1 << 40), ..LivenessNote::default() };
-                repository.note_seen(&seen).await?;
+                repository.note_seen(&seen, ClusterVersion::NEWEST).await?;
             }
             Self::DamagedNote => fs::write(notes.join("1.outcome"), "rotten")?,
             Self::UnreadableLifecycle => {

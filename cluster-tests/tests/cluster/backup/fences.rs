@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use understudy_api::error::Reason;
 use understudy_api::v1::{Consistency, PromoteRequest};
 
-use super::archive::Archive;
+use super::archive::{Archive, block_backups};
 use super::encryption::restored_keys;
 use super::recovery::{elsewhere, understudy};
 use crate::membership::members::{at, recover, refused_at};
@@ -261,19 +261,20 @@ async fn nobody_takes_old_data_for_the_newest_after_the_archive_has_moved() -> R
     let (mut cluster, archive) = with_backup(&one_node()).await?;
     let standby = standby_of(&archive.url()).await?;
     let other = cluster.dir().join("other");
-    std::fs::create_dir(&other)?;
+    let obstacle = block_backups(&cluster, &other).await?;
     let other = format!("file://{}", other.display());
     at(&cluster, &["config", "set", &format!("archive_url={other}")]).await?;
     wait_for_problem(&standby, "s", &other).await?;
     check_not_promoted(&standby, &other).await?;
     standby.finish().await?;
 
-    wait_for_problem(&cluster, "n1", "still receives WAL").await?;
+    wait_for_problem(&cluster, "n1", "backup has failed").await?;
     cluster.stop_node("n1").await?;
     cluster.start_node("n1")?;
     at(&cluster, &["put", "meanwhile", "value", "--timeout", "60s"]).await?;
-    wait_for_problem(&cluster, "n1", "still receives WAL").await?;
+    wait_for_problem(&cluster, "n1", "backup has failed").await?;
     at(&cluster, &["restore-point", "between"]).await?;
+    std::fs::remove_file(obstacle)?;
     at(&cluster, &["backup", "create"]).await?;
     cluster.wait_for_log("n1", "the former archive is complete").await?;
     let keys = restored_keys(&archive.url(), &["--to-name", "between"]).await?;
@@ -381,7 +382,7 @@ async fn a_cluster_that_never_had_a_shared_archive_is_seen_fenced_and_unfenced()
     let (cluster, archive) = with_backup(&one_node().node("n1", &["--archive-mode", "always"])).await?;
     let wait_for_note =
         async |name: &str| eventually(name, async || shell(&cluster, &format!("ls archive/*/fate/{name}"))).await;
-    eventually("a sign of life", async || shell(&cluster, "ls archive/*/alive/note.json")).await?;
+    eventually("a sign of life", async || shell(&cluster, "ls archive/*/alive/*.json")).await?;
 
     let forgotten = restore(&archive.url(), &elsewhere(&[])?, &["--archive-of", "n1", "--replace"]).await?;
     check_fenced(&cluster, "n1", "replaced").await?;
@@ -451,7 +452,7 @@ async fn a_copy_in_the_same_repository_is_no_rival_and_is_not_fenced() -> Result
     let copy = promote(&staging, &["--copy"]).await?;
     let copy = id_of(&copy)?;
     at(&staging, &["config", "set", &format!("archive_url={}", archive.url())]).await?;
-    eventually("its liveness note", async || shell(&original, &format!("ls archive/{copy}/alive/note.json"))).await?;
+    eventually("its liveness note", async || shell(&original, &format!("ls archive/{copy}/alive/*.json"))).await?;
 
     let new = restore(&archive.url(), &elsewhere(&[])?, &["--replace", "--system-id", &old]).await?;
     ensure!(new["complete"] == true, "{new}");

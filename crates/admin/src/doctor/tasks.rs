@@ -40,6 +40,7 @@ pub(super) fn remedy(task: Option<Task>, cluster: &str, restarted: &str) -> Reme
         Some(Task::Users) => return Remedy::Repository { work: "the stored users" },
         Some(Task::ArchiveKey | Task::RepositoryAccess) => return Remedy::Repository { work: "archiving" },
         Some(Task::Claims) => return Remedy::Repository { work: "the fencing of this cluster" },
+        Some(Task::LivenessNote) => return Remedy::Repository { work: "the liveness note" },
         Some(Task::Demotion) => return Remedy::Repository { work: "the handover of the last commits" },
         Some(Task::Hook) => &format!(
             "try the command by hand as the user of the server; when it works, run it again with: {}",

@@ -10,7 +10,7 @@
 //! fate/SYSTEM_ID.descends   that cluster reads this directory for the claims on itself
 //! fate/SYSTEM_ID.unfences   this cluster has begun to dismiss that one
 //! fate/ID.OTHER.KIND        the note OTHER.KIND of cluster ID, which was made from this one; releases before 0.8.0 ignore it
-//! alive/note.json           the last liveness note of the primary, or where the archive has moved
+//! alive/NUMBER.json         the last liveness note of the primary, or where the archive has moved; see `liveness`
 //! ```
 //!
 //! The name of a claim counts, so one listing tells a primary whether it is fenced, and no damage hides that. Its content names
@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use understudy_rules::lifecycle::{Predecessor, Successor, SuccessorKind, Successors};
 use understudy_rules::replacement::line::{Line, Note, NoteKind};
 use understudy_rules::settings::Settings;
-use understudy_types::{Lsn, NodeId, Position, RepositoryUrl, SystemId, quoted};
+use understudy_types::{ClusterVersion, Lsn, NodeId, Position, RepositoryUrl, SystemId, quoted};
 
 use super::manifest::{seal, unseal};
 use super::{Encryption, Repository, RepositoryError};
@@ -42,7 +42,6 @@ pub const SEEN_INTERVAL: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 const FORMAT_VERSION: u32 = 1;
-const LIVENESS_NOTE: &str = "alive/note.json";
 const SEEN: &str = "seen";
 const DEMOTED: &str = "demoted";
 const ENDED: &str = "ended";
@@ -293,28 +292,18 @@ impl Repository {
         )
     }
 
-    pub async fn last_seen(&self, lifecycle: &LifecycleNotes) -> Result<Option<LivenessNote>, RepositoryError> {
-        let present: Option<LivenessNote> = self.read_at(&self.path(LIVENESS_NOTE)).await?;
-        let Some(number) = lifecycle.seen else { return Ok(present) };
-
-        // During an upgrade, the primaries of both releases take turns.
-        match self.read_note::<LivenessNote>(&format!("{number}.{SEEN}")).await {
-            Ok(earlier) => Ok(earlier.into_iter().chain(present).max_by_key(|note| note.time_ms)),
-            Err(error) => present.map(Some).ok_or(error),
-        }
-    }
-
-    pub async fn note_seen(&self, seen: &LivenessNote) -> Result<(), RepositoryError> {
-        self.store.replace(&self.path(LIVENESS_NOTE), self.sealed(seen).await?).await
+    /// The last liveness note of a release before 0.7.0.
+    pub(super) fn early_liveness_path(&self, lifecycle: &LifecycleNotes) -> Option<String> {
+        lifecycle.seen.map(|number| self.lifecycle_path(&format!("{number}.{SEEN}")))
     }
 
     /// A cluster moves its archive only while it is not demoted, so an open demotion was taken back by force.
-    pub async fn note_move(&self, moved: &LivenessNote) -> Result<(), RepositoryError> {
+    pub async fn note_move(&self, moved: &LivenessNote, version: ClusterVersion) -> Result<(), RepositoryError> {
         let lifecycle = self.lifecycle().await?;
         if let Some(demotion) = lifecycle.open_demotion() {
             self.decide(demotion, Outcome::Cancelled { time_ms: moved.time_ms }).await?;
         }
-        self.note_seen(moved).await
+        self.note_seen(moved, version).await
     }
 
     pub async fn note_begun(&self, ending: EndReason) -> Result<(), RepositoryError> {
@@ -359,7 +348,7 @@ impl Repository {
     }
 
     /// The content with which `note` can be stored.
-    async fn sealed(&self, note: impl Serialize) -> Result<Bytes, RepositoryError> {
+    pub(super) async fn sealed(&self, note: impl Serialize) -> Result<Bytes, RepositoryError> {
         // Nobody would read a note below a missing mount, and it would bring back a cluster that was deleted.
         if !self.shows_first_history().await && !self.store.has_cluster_in(&self.system_id.to_string()).await? {
             return Err(RepositoryError::Missing { object: self.store.url_of(&self.system_id.to_string()) });
@@ -371,7 +360,7 @@ impl Repository {
         self.read_at(&self.lifecycle_path(name)).await
     }
 
-    async fn read_at<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, RepositoryError> {
+    pub(super) async fn read_at<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, RepositoryError> {
         let Some(stored) = self.store.read(path).await? else { return Ok(None) };
         let damaged = |reason| RepositoryError::Damaged { object: self.store.url_of(path), reason };
         unseal(&stored, FORMAT_VERSION).map(|Stored { note, .. }| Some(note)).map_err(damaged)
@@ -544,27 +533,10 @@ mod tests {
 
         for (has_moved, expected) in [(false, Some(7)), (true, None)] {
             let last = first.of_other(SystemId::new(4));
-            last.note_seen(&LivenessNote { time_ms: 7, has_moved, ..LivenessNote::default() }).await.unwrap();
+            let seen = LivenessNote { time_ms: 7, has_moved, ..LivenessNote::default() };
+            last.note_seen(&seen, ClusterVersion::NEWEST).await.unwrap();
             assert_eq!(first.last_seen_ms(SystemId::new(2)).await.unwrap(), expected);
         }
-    }
-
-    #[tokio::test]
-    async fn the_newest_liveness_note_counts_whichever_release_has_stored_it() {
-        let repository = repository().await;
-        let note = |time_ms| LivenessNote { time_ms, ..LivenessNote::default() };
-        let last_seen = async || repository.last_seen(&repository.lifecycle().await.unwrap()).await.unwrap();
-
-        for time_ms in 1..=3 {
-            repository.note_seen(&note(time_ms)).await.unwrap();
-        }
-        assert_eq!(last_seen().await, Some(note(3)));
-        assert!(repository.list("fate", None).await.unwrap().is_empty());
-
-        repository.create_note("41.seen", note(4)).await.unwrap();
-        assert_eq!(last_seen().await, Some(note(4)));
-        repository.note_seen(&note(5)).await.unwrap();
-        assert_eq!(last_seen().await, Some(note(5)));
     }
 
     #[tokio::test]

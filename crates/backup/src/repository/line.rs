@@ -138,7 +138,7 @@ fn created_ms(history: &[HistoryEntry]) -> Option<i64> {
 mod tests {
     use std::path::Path;
 
-    use understudy_types::{Incarnation, Lsn, NodeId, TimelineId, TimelineSwitch};
+    use understudy_types::{ClusterVersion, Incarnation, Lsn, NodeId, TimelineId, TimelineSwitch};
 
     use super::super::lifecycle::LivenessNote;
     use super::*;
@@ -169,7 +169,8 @@ mod tests {
         let repository = Repository::open(&format!("file://{}", dir.display()), system_id, Default::default()).unwrap();
         repository.put_history(&history).await.unwrap();
         let is_copy = lineage.last() == Some(&COPY);
-        repository.note_seen(&LivenessNote { is_copy, ..LivenessNote::default() }).await.unwrap();
+        let seen = LivenessNote { is_copy, ..LivenessNote::default() };
+        repository.note_seen(&seen, ClusterVersion::NEWEST).await.unwrap();
         repository
     }
 

@@ -49,7 +49,7 @@ fn is_object(parts: &[&str]) -> bool {
     let Some((stem, extension)) = name.split_once('.') else { return folder == ["expiring"] && is_number(name) };
     match (folder, extension) {
         ([], "json") => stem == "conflict",
-        (["alive"], "json") => stem == "note",
+        (["alive"], "json") => stem == "note" || is_digits(stem, 20),
         (["access" | "checks"], "json") => is_digits(stem, 20),
         (["backups"], "json") | (["checks"], "doubted") => is_backup_id(stem),
         (["checks"], "damaged") => is_digest(stem) || is_segment_file_name(stem),
@@ -140,6 +140,7 @@ mod tests {
             "checks/20261217T071500Z.doubted",
             "conflict.json",
             "expiring/1797491700000000",
+            "alive/00000001797491700000.json",
             "alive/note.json",
             "fate/41.seen",
             "fate/00000000000000ab.replaces",

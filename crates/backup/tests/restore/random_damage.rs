@@ -12,7 +12,7 @@ use understudy_backup::reading::survey::survey;
 use understudy_backup::repository::lifecycle::{EndNote, EndReason, LivenessNote};
 use understudy_backup::restore::{RestoreReport, Target};
 use understudy_types::text::with_causes;
-use understudy_types::{Lsn, SystemId};
+use understudy_types::{ClusterVersion, Lsn, SystemId};
 use understudy_wal::segment::parse_segment_file_name;
 
 use crate::cluster::{Cluster, SIZE};
@@ -64,8 +64,8 @@ impl Note {
 
         let seen = |written| LivenessNote { written, ..LivenessNote::default() };
         match self {
-            Self::None => repository.note_seen(&seen(Lsn::INVALID)).await.unwrap(),
-            Self::Seen => repository.note_seen(&seen(end.lsn)).await.unwrap(),
+            Self::None => repository.note_seen(&seen(Lsn::INVALID), ClusterVersion::NEWEST).await.unwrap(),
+            Self::Seen => repository.note_seen(&seen(end.lsn), ClusterVersion::NEWEST).await.unwrap(),
             Self::Ended(ending) => {
                 repository
                     .note_end(ending, EndNote { end, settings: cluster.settings.clone(), is_partial: false })

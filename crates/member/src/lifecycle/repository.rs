@@ -8,6 +8,7 @@ use understudy_backup::new_cluster;
 use understudy_backup::repository::lifecycle::{
     LifecycleNotes, LivenessNote, Outcome, READ_INTERVAL, SEEN_INTERVAL, announce, rivals,
 };
+use understudy_backup::repository::liveness::LivenessWriter;
 use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_rules::lifecycle::{Fence, Successor, SuccessorKind};
 use understudy_rules::settings::{ArchiveMode, Settings};
@@ -23,6 +24,8 @@ use crate::view::NodeView;
 /// How long after a start writes wait for the first answer of the repository.
 const FIRST_READ_MAX: Duration = Duration::from_secs(2);
 const FIRST_NOTE_INTERVAL: Duration = Duration::from_millis(100);
+/// Writes of the notes that fail for this long are a failing task.
+const UNWRITTEN_MAX: Duration = Duration::from_secs(10);
 /// How long a primary tries to tell the old repository that the archive has moved.
 const MOVE_NOTE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// A successor without a liveness note for this long was probably a drill. Clocks may differ.
@@ -172,11 +175,9 @@ async fn keep_current(node: Arc<NodeHandles>) {
             let began = Instant::now();
             let mut read_at = began;
             loop {
-                // The archiver and the check of the repository report one that takes no writes.
-                if let Some(lifecycle) = claims::read(&node, repository, &mut read_at).await
-                    && let Err(error) = write_news(&node, repository, &lifecycle, &mut last).await
-                {
-                    tracing::debug!(%error, "cannot write the fate of the cluster");
+                if let Some(lifecycle) = claims::read(&node, repository, &mut read_at).await {
+                    let outcome = write_news(&node, repository, &lifecycle, &mut last).await;
+                    report_write(&node, outcome, &mut last.failing_since);
                 }
                 // Until its first liveness note, a copy that begins to archive looks like a rival of its original.
                 let is_urgent = is_copy(&state) && last.seen.is_none() && began.elapsed() < READ_INTERVAL;
@@ -189,10 +190,26 @@ async fn keep_current(node: Arc<NodeHandles>) {
         }
 
         node.problems.clear(Task::Claims);
+        node.problems.clear(Task::LivenessNote);
         let seen = views.with(|view| liveness_note(view)).filter(|seen| seen.archive_url != before.1);
         if let Some((left, seen)) = repository.zip(seen) {
             tokio::spawn(timeout(MOVE_NOTE_MAX, note_move(Arc::clone(&node), left, state, seen)));
         }
+    }
+}
+
+/// The liveness note is the last write of [`write_news`], so every failure there holds it back.
+fn report_write(node: &NodeHandles, outcome: Result<(), RepositoryError>, failing_since: &mut Option<Instant>) {
+    const CONTEXT: &str = "the primary cannot store its liveness note, so other sites take the cluster for down";
+    let Err(error) = outcome else {
+        *failing_since = None;
+        node.problems.clear(Task::LivenessNote);
+        return;
+    };
+
+    tracing::debug!(%error, "cannot write the fate of the cluster");
+    if failing_since.get_or_insert_with(Instant::now).elapsed() >= UNWRITTEN_MAX {
+        node.problems.set(Task::LivenessNote, error.problem().context(CONTEXT));
     }
 }
 
@@ -201,7 +218,8 @@ async fn note_move(node: Arc<NodeHandles>, left: Repository, state: Arc<ClusterS
     let moved = LivenessNote { has_moved: true, ..seen };
     let is_back = || node.view.with(|view| view.cluster.settings.archive_url == state.settings.archive_url);
     while !is_back() {
-        if is_own(&node, &left, &state).await && left.note_move(&moved).await.is_ok() {
+        let version = node.view.with(|view| view.cluster.version);
+        if is_own(&node, &left, &state).await && left.note_move(&moved, version).await.is_ok() {
             return;
         }
         sleep(SEEN_INTERVAL).await;
@@ -237,6 +255,8 @@ fn liveness_note(view: &NodeView) -> Option<LivenessNote> {
 #[derive(Default)]
 struct LastExchange {
     seen: Option<(Instant, Settings)>,
+    writer: LivenessWriter,
+    failing_since: Option<Instant>,
     /// Open in the repository, but not in the cluster state.
     stray_demotion: Option<u64>,
 }
@@ -284,7 +304,7 @@ async fn write_news(
         repository.note_successor(successor.system_id, successor.successor_kind).await?;
     }
     if let Some(seen) = seen {
-        repository.note_seen(&seen).await?;
+        last.writer.write(repository, &seen, state.version).await?;
         last.seen = Some((Instant::now(), state.settings.clone()));
     }
     Ok(())
