@@ -59,6 +59,7 @@ const CLIENT_AGE_MAX: Duration = Duration::from_secs(3_600);
 const FILES_MAX: usize = 4;
 /// The object with which a bucket is tested for conditional writes.
 const PROBE: &str = "conditional-write-test";
+const CONDITION_ADVICE: &str = "update the server, or choose a repository that supports conditional writes";
 /// The maximum number of requests to a directory that run at the same time, including those that hang.
 const DIRECTORY_REQUESTS_MAX: usize = 16;
 
@@ -300,7 +301,20 @@ impl Store {
                 Err(error) => Err(error),
             }
         };
-        self.attempt("write", path, size, put).await
+        let mut outcome = self.attempt("write", path, size, put).await;
+        if is_conditional
+            && let Err(Failure { cause: Cause::NotImplemented, error: RepositoryError::Store { reason, .. } }) =
+                &mut outcome
+        {
+            let answer = reason.text.trim_end_matches(['.', ':', ' ']);
+            reason.text =
+                format!("{answer}; it lacks conditional writes ({}), so {CONDITION_ADVICE}", self.condition_header());
+        }
+        outcome
+    }
+
+    fn condition_header(&self) -> &'static str {
+        if Cloud::of_url(&self.url) == Some(Cloud::Google) { "x-goog-if-generation-match" } else { "If-None-Match" }
     }
 
     pub async fn create_raw(&self, path: &str, bytes: Bytes) -> Result<bool, RepositoryError> {
@@ -315,12 +329,9 @@ impl Store {
         let content =
             Bytes::from_static(b"Understudy tests with this object that the bucket supports If-None-Match.\n");
         if self.create_unprobed(PROBE, content.clone()).await? && self.create_unprobed(PROBE, content).await? {
-            let is_google = Cloud::of_url(&self.url) == Some(Cloud::Google);
-            let header = if is_google { "x-goog-if-generation-match" } else { "If-None-Match" };
-            let reason = format!(
-                "the server ignores {header}, so archived WAL could be overwritten; update the server, or choose a \
-                 repository that supports conditional writes"
-            );
+            let header = self.condition_header();
+            let reason =
+                format!("the server ignores {header}, so archived WAL could be overwritten; {CONDITION_ADVICE}");
             return Err(RepositoryError::Store {
                 action: "use",
                 object: self.url.to_string(),

@@ -18,6 +18,12 @@ const DENIED: [&str; 4] = ["code: 401", "code: 403", "performing token request",
 const OFFLINE: [&str; 3] = ["InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"];
 /// How Azure and S3 put off one deletion of a batch that succeeds as a whole.
 const PUT_OFF: [&str; 5] = ["(code: 429)", "(code: 500)", "(code: 503)", "(code: SlowDown)", "(code: InternalError)"];
+/// Some servers send this code with status 400, and a proxy sends the status without a code.
+const NOT_IMPLEMENTED: [&str; 2] = ["<Code>NotImplemented</Code>", "501 Not Implemented"];
+
+pub(super) fn is_not_implemented(error: &object_store::Error) -> bool {
+    mentions(&with_causes(error), &NOT_IMPLEMENTED)
+}
 
 pub(super) fn is_deletion_throttled(error: &object_store::Error) -> bool {
     mentions(&with_causes(error), &PUT_OFF)

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use http::StatusCode;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
 };
@@ -14,6 +15,7 @@ use understudy_types::Backoff;
 use understudy_types::text::causes;
 
 use super::Store;
+use super::explain::is_not_implemented;
 use crate::repository::RepositoryError;
 
 const PAUSE_MS_MIN: u64 = 200;
@@ -50,12 +52,18 @@ pub(in crate::repository) struct Failure {
 pub(super) enum Cause {
     BrokenConnection,
     Silence,
+    /// The server lacks a feature that the request needs.
+    NotImplemented,
     /// Another attempt would fail in the same way.
     Lasting,
 }
 
 impl Cause {
     pub fn of(error: &object_store::Error) -> Self {
+        if is_not_implemented(error) {
+            return Self::NotImplemented;
+        }
+
         // The circuit breaker wraps the original error.
         match causes(error).filter_map(|cause| cause.downcast_ref::<HttpError>()).last().map(HttpError::kind) {
             None | Some(HttpErrorKind::Connect) => Self::Lasting,
@@ -101,7 +109,7 @@ impl Store {
             match cause {
                 Cause::BrokenConnection => {}
                 Cause::Silence if !was_silent && self.is_answering(path).await => was_silent = true,
-                Cause::Silence | Cause::Lasting => return Err(error),
+                Cause::Silence | Cause::NotImplemented | Cause::Lasting => return Err(error),
             }
 
             tracing::debug!(%error, "repeating a transfer");
@@ -134,9 +142,27 @@ struct CircuitBreaker {
     outage: Mutex<(Option<Instant>, Duration)>,
 }
 
+/// The body of an answer with status 501.
+#[derive(Debug, thiserror::Error)]
+#[error("the server answers 501 Not Implemented: {0}")]
+struct NotImplemented(String);
+
 #[tonic::async_trait]
 impl HttpService for CircuitBreaker {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let answer = self.send(request).await?;
+        if answer.status() != StatusCode::NOT_IMPLEMENTED {
+            return Ok(answer);
+        }
+
+        // `object_store` would repeat the request as after any error of the server, for longer than an operator waits.
+        let body = answer.into_body().bytes().await.unwrap_or_default();
+        Err(HttpError::new(HttpErrorKind::Unknown, NotImplemented(String::from_utf8_lossy(&body).into_owned())))
+    }
+}
+
+impl CircuitBreaker {
+    async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let sent_at = Instant::now();
         let answer = self.client.execute(request).await;
         let (began, time_limit) = &mut *self.outage.lock();

@@ -76,6 +76,29 @@ async fn nothing_is_stored_in_a_bucket_that_ignores_conditional_writes() {
 }
 
 #[tokio::test]
+async fn a_bucket_that_does_not_implement_a_request_is_asked_once_and_quoted() {
+    const XML: &str = "<Error><Code>NotImplemented</Code><Message>No such header.</Message></Error>";
+    const LACK: &str = "lacks conditional writes (If-None-Match)";
+    for (status, body, quoted) in [(501, XML, "No such header"), (400, XML, "No such header"), (501, "", "501")] {
+        let requests = Arc::new(Mutex::new(0));
+        let counted = Arc::clone(&requests);
+        let endpoint = serve_bodies(move |_, _| {
+            *counted.lock() += 1;
+            (status, body.into())
+        });
+        let store = bucket(&endpoint.await, &[]).expect("valid");
+
+        let conditional = store.create("segment", Bytes::new()).await.expect_err("refused").to_string();
+        assert!(conditional.contains(quoted), "{conditional}");
+        assert!(conditional.contains(LACK), "{conditional}");
+        let plain = store.replace_raw("note", Bytes::new()).await.expect_err("refused").to_string();
+        assert!(plain.contains(quoted), "{plain}");
+        assert!(!plain.contains(LACK), "{plain}");
+        assert_eq!(*requests.lock(), 2);
+    }
+}
+
+#[tokio::test]
 async fn a_conflict_does_not_mean_that_the_object_exists() {
     let conflicts = Mutex::new(0..2);
     let endpoint = serve(move |request| match request.split(' ').collect::<Vec<_>>()[..2] {
