@@ -112,6 +112,19 @@ impl Guard {
         Ok(user.map_or(KeySet::EMPTY, |(_, user)| key_set(view.access().unreadable(user))))
     }
 
+    /// The parts of `range` that the caller may read, in ascending order.
+    pub fn readable_parts(
+        &self,
+        caller: &Caller,
+        operation: &str,
+        range: &KeyRange,
+    ) -> Result<Vec<KeyRange>, RpcError> {
+        let view = self.view.get();
+        let user = user_in(&view, caller, operation, Need::User, RequestTarget::AnyNode)?;
+        let gaps = user.map(|(_, user)| view.access().unreadable(user)).unwrap_or_default();
+        Ok(without_gaps(range.clone(), gaps))
+    }
+
     /// For the calls that the consumer of a slot repeats all the time, which must not flood the audit log.
     pub fn authorize_repeated(
         &self,
@@ -177,6 +190,23 @@ fn author_of(user: Option<(&Name, &User)>) -> Author {
 fn key_set(ranges: Vec<Range>) -> KeySet {
     let convert = |range: Range| KeyRange { start: range.start.into(), end: range.end.map(Bytes::from) };
     KeySet::new(&ranges.into_iter().map(convert).collect::<Vec<_>>())
+}
+
+/// `gaps` are in ascending order.
+fn without_gaps(mut rest: KeyRange, gaps: Vec<Range>) -> Vec<KeyRange> {
+    let mut parts = Vec::new();
+    for gap in gaps {
+        let gap_start = Bytes::from(gap.start);
+        let end = rest.end.as_ref().map_or(&gap_start, |end| end.min(&gap_start)).clone();
+        parts.push(KeyRange { start: rest.start.clone(), end: Some(end) });
+        match gap.end {
+            Some(gap_end) => rest.start = rest.start.max(gap_end.into()),
+            None => rest.end = Some(Bytes::new()),
+        }
+    }
+    parts.push(rest);
+    parts.retain(|part| !part.is_empty());
+    parts
 }
 
 fn user_in<'v>(

@@ -8,7 +8,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::RpcError;
 use understudy_engine::{Engine, Item, ReadError};
-use understudy_rules::access::Caller;
+use understudy_rules::access::{Caller, Need};
 use understudy_rules::writes::Flow;
 use understudy_store::usage::{Amount, Detail, Grouping, KeyUsage, UsageCounter};
 use understudy_store::{KeyRange, PageLimit, Scan, Values};
@@ -29,7 +29,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 const LISTING_ENTRIES_MAX: usize = 50;
 /// One name may go beyond.
 const LISTING_NAME_BYTES_MAX: usize = 64 << 10;
-/// Only deleted keys make a listing need more pages than it has entries.
+/// Only deleted keys and grants without keys make a listing need more pages than it has entries.
 const LISTING_PAGES_MAX: usize = 256;
 /// Short, because what follows the first key of a folder is read in vain.
 const LISTING_PAGE: PageLimit = PageLimit { entries_max: 8, bytes_max: 64 << 10 };
@@ -52,6 +52,8 @@ pub struct Listing {
     /// Without their values.
     pub keys: Vec<Item>,
     pub next: Option<Bytes>,
+    /// The caller may read only some of the keys with this prefix, so the others are left out.
+    pub is_partial: bool,
     name_bytes: usize,
 }
 
@@ -114,7 +116,7 @@ impl Database {
         Ok(receiver)
     }
 
-    /// Lists from `start` on. A folder costs one seek, however many keys it has.
+    /// Lists what the caller may read, from `start` on. A folder costs one seek, however many keys it has.
     pub async fn list_folder(
         &self,
         caller: &Caller,
@@ -123,19 +125,25 @@ impl Database {
         deadline: Instant,
     ) -> Result<Listing, RpcError> {
         const OPERATION: &str = "the scan";
-        let mut range = KeyRange::prefix(prefix.clone());
-        range.start = range.start.max(start);
-        let quota = self.guard.admit_read(caller, OPERATION, keys_of(&range), RequestTarget::AnyNode)?;
+        let folder = KeyRange::prefix(prefix.clone());
+        let mut parts = self.guard.readable_parts(caller, OPERATION, &folder)?;
+        if parts.is_empty() {
+            // The check below refuses this in its usual words.
+            parts.push(folder.clone());
+        }
+        let is_partial = parts != [folder];
+        let keys = Vec::from_iter(parts.iter().map(keys_of));
+        let quota = self.guard.admit(caller, OPERATION, Need::Keys(&keys), RequestTarget::AnyNode, 0)?.quota;
 
         let point = self.reads.point(OPERATION, &ANY_AGE, deadline).await?;
         let grouping = Grouping::new(prefix);
-        let read = move |engine: &Engine, at| list(engine, &grouping, range.clone(), at);
+        let read = move |engine: &Engine, at| list(engine, &grouping, &parts, start.clone(), at);
         let (listing, _) =
             self.read_store(Turn::batch(Flow::Server), OPERATION, &point, &ANY_AGE, deadline, read).await?;
         if let Some(quota) = quota {
             quota.charge(listing.name_bytes);
         }
-        Ok(listing)
+        Ok(Listing { is_partial, ..listing })
     }
 }
 
@@ -173,12 +181,22 @@ async fn count(
     }
 }
 
-fn list(engine: &Engine, grouping: &Grouping, range: KeyRange, at: Lsn) -> Result<Listing, ReadError> {
+/// `parts` are in ascending order.
+fn list(
+    engine: &Engine,
+    grouping: &Grouping,
+    parts: &[KeyRange],
+    mut start: Bytes,
+    at: Lsn,
+) -> Result<Listing, ReadError> {
     let mut listing = Listing::default();
-    let mut scan = Scan { values: Values::Omit, ..Scan::new(range, LISTING_PAGE) };
     for _ in 0..LISTING_PAGES_MAX {
-        let page = engine.scan(&scan, at)?;
-        let mut next = page.next;
+        let passed = parts.partition_point(|part| part.end.as_ref().is_some_and(|end| *end <= start));
+        let Some(part) = parts.get(passed) else { return Ok(listing) };
+        let range = KeyRange { start: start.max(part.start.clone()), end: part.end.clone() };
+        let page = engine.scan(&Scan { values: Values::Omit, ..Scan::new(range, LISTING_PAGE) }, at)?;
+
+        let mut next = page.next.or_else(|| part.end.clone());
         for item in page.entries {
             let entries = listing.folders.len() + listing.keys.len();
             if entries == LISTING_ENTRIES_MAX || listing.name_bytes >= LISTING_NAME_BYTES_MAX {
@@ -195,7 +213,7 @@ fn list(engine: &Engine, grouping: &Grouping, range: KeyRange, at: Lsn) -> Resul
         }
 
         let Some(next) = next else { return Ok(listing) };
-        scan.continue_at(next);
+        start = next;
     }
-    Ok(Listing { next: Some(scan.range.start), ..listing })
+    Ok(Listing { next: Some(start), ..listing })
 }

@@ -10,6 +10,7 @@ use understudy_rules::health::observation::{NodeReport, StreamState};
 use understudy_rules::state::ClusterState;
 use understudy_types::{NodeId, WatchExt};
 
+use crate::agent::upstream::BackupDestination;
 use crate::node::NodeHandles;
 use crate::view::NodeView;
 
@@ -27,10 +28,10 @@ pub(crate) fn own(
     encode(&v1::MemberStatus { security: Some(security), data_age, receiver, backups, ..node.server_facts.get() })
 }
 
-fn running_backup(
-    TransferProgress { phase, bytes_total, bytes_done, bytes_reused }: TransferProgress,
-) -> v1::RunningBackup {
-    v1::RunningBackup { phase: phase.as_str().to_owned(), bytes_total, bytes_done, bytes_reused }
+fn running_backup((destination, progress): (BackupDestination, TransferProgress)) -> v1::RunningBackup {
+    let TransferProgress { phase, bytes_total, bytes_done, bytes_reused } = progress;
+    let fetched = destination == BackupDestination::Client;
+    v1::RunningBackup { phase: phase.as_str().to_owned(), bytes_total, bytes_done, bytes_reused, fetched }
 }
 
 /// The state of a standby that is connected to its upstream, or tries to be.

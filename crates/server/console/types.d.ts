@@ -48,7 +48,7 @@ interface MemberStatus {
   data_age_ms: number | null;
   apply_delay_ms: number | null;
   seed: Progress | null;
-  backups: (Progress & { phase: string })[];
+  backups: (Progress & { phase: string; fetched?: boolean })[];
   repository: RepositoryHealth | null;
   waiting?: boolean;
 }
@@ -298,7 +298,7 @@ interface Calls {
   disks: { nodes: MemberUsage[] };
   activity: ActivityResponse;
   changes: { commits: CommitSummary[] };
-  keys: { folders: string[]; keys: Key[]; next: string };
+  keys: { folders: string[]; keys: Key[]; next: string; partial?: boolean };
   values: { values: (Value | null)[] };
   switchover: { from: string; to: string; timeline: number; paused_ms: number | null; missed_reason?: string };
   set: { changes: { name: string; before: string; after: string }[]; warning: string };

@@ -83,6 +83,36 @@ async fn each_commit_of_a_batch_is_refused_alone_and_a_precondition_needs_readin
 }
 
 #[tokio::test]
+async fn a_folder_lists_exactly_the_keys_that_the_caller_may_read() {
+    let node = Node::primary();
+    for key in ["a/1", "a/2", "a/20", "a/3", "a/4", "a/5", "b/1", "c", "d"] {
+        node.put(key, Vec::new()).await;
+    }
+    node.make_safe().await;
+    let granted = [("a/2", "a/2\0"), ("a/3", "a/5"), ("c", "c\0")];
+    let role = Change::AddRole { name: name("r"), grants: granted.map(|(start, end)| grant(start, end, true)).into() };
+    let limits = RateLimits::default();
+    let user = Change::AddUser { name: name("app"), password: None, roles: [name("r")].into(), limits };
+    node.set_access(Access { enabled: true, ..Access::default().changed(&role).unwrap().changed(&user).unwrap() });
+    let database = node.database();
+
+    for (prefix, start, expected, is_partial) in [
+        ("", "", vec!["a/", "c"], true),
+        ("a/", "", vec!["a/2", "a/3", "a/4"], true),
+        ("a/", "a/4", vec!["a/4"], true),
+        ("a/2", "", vec!["a/2"], true),
+        ("a/3", "", vec!["a/3"], false),
+    ] {
+        let listing = database.list_folder(&app(), prefix.into(), start.into(), deadline()).await.unwrap();
+        let names = listing.folders.into_iter().chain(listing.keys.into_iter().map(|item| item.key));
+        assert_eq!(Vec::from_iter(names), expected, "{prefix}");
+        assert_eq!(listing.is_partial, is_partial, "{prefix}");
+    }
+    let refused = database.list_folder(&app(), "b/".into(), Bytes::new(), deadline()).await;
+    assert_eq!(reason(refused), Some(Reason::PermissionDenied));
+}
+
+#[tokio::test]
 async fn a_standby_tells_a_stranger_nothing() {
     let node = Node::standby();
     let database = database(&node, RateLimits::default());

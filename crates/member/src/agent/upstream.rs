@@ -42,7 +42,14 @@ struct State {
     members: BTreeMap<NodeId, (NodeName, MemberKind)>,
     next_connection: u64,
     /// A backup has ended when its sender is dropped.
-    backups: Vec<watch::Receiver<TransferProgress>>,
+    backups: Vec<(BackupDestination, watch::Receiver<TransferProgress>)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackupDestination {
+    /// That of `archive_url`.
+    Repository,
+    Client,
 }
 
 /// Called before a piece of WAL is sent to a standby, with the time at which reading it began. Returns the traced
@@ -91,17 +98,17 @@ impl Upstream {
     }
 
     /// Returns the progress of a new base backup, which this node reports until the sender is dropped.
-    pub fn track_backup(&self) -> watch::Sender<TransferProgress> {
+    pub fn track_backup(&self, destination: BackupDestination) -> watch::Sender<TransferProgress> {
         let (sender, progress) = watch::channel(TransferProgress::default());
-        self.state.lock().backups.push(progress);
+        self.state.lock().backups.push((destination, progress));
         sender
     }
 
     /// The base backups that are running.
-    pub fn backups(&self) -> Vec<TransferProgress> {
+    pub fn backups(&self) -> Vec<(BackupDestination, TransferProgress)> {
         let mut state = self.state.lock();
-        state.backups.retain(|progress| progress.has_changed().is_ok());
-        state.backups.iter().map(WatchExt::get).collect()
+        state.backups.retain(|(_, progress)| progress.has_changed().is_ok());
+        state.backups.iter().map(|(destination, progress)| (*destination, progress.get())).collect()
     }
 
     /// Called before the engine is closed.

@@ -41,7 +41,7 @@ export const cluster = {
    */
   samples: new Map(),
   /**
-   * The last backup that has begun, with the first time of the cluster at which this page knew of it.
+   * The last backup to the repository that has begun, with the first time of the cluster at which this page knew of it.
    * @type {{ node: string, at: number } | undefined}
    */
   begunBackup: undefined,
@@ -187,7 +187,7 @@ function choose() {
   const answers = [...contacts.values()].flatMap(({ answer }) => answer ?? []);
   const [best] = answers.filter(({ at }) => since(at) < LATE_MS).sort(byRank);
   if (!best) return;
-  const isBackingUp = (/** @type {MemberStatus} */ member) => member.backups.length > 0;
+  const isBackingUp = (/** @type {MemberStatus} */ member) => member.backups.some(({ fetched }) => !fetched);
   const before = members().filter(isBackingUp);
   if (best !== cluster.shown) Object.assign(cluster, { shown: best, problem: "" });
   const begun = members().find((member) => isBackingUp(member) && !before.some(({ name }) => name === member.name));

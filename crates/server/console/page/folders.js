@@ -35,14 +35,14 @@ export const keyLink = (base64, text = shortName(base64)) =>
   h("a", { href: address("keys", { prefix: escaped(base64), key: escaped(base64) }) }, text);
 
 /**
- * For a user who may read only parts of a prefix, the links to those. Otherwise nothing.
- * @type {(view: string, overview: Overview, base64: string) => Child}
+ * For a user who may read only parts of a prefix, the links to the usage of those. Otherwise nothing.
+ * @type {(overview: Overview, base64: string) => Child}
  */
-export function grantedFolders(view, { granted = [] }, base64) {
+export function grantedFolders({ granted = [] }, base64) {
   const prefix = atob(base64);
   const inside = granted.filter((grant) => atob(grant).startsWith(prefix));
   if (inside.length === 0 || granted.some((grant) => prefix.startsWith(atob(grant)))) return undefined;
-  const links = inside.map((grant) => h("li", {}, folderLink(view, grant)));
+  const links = inside.map((grant) => h("li", {}, folderLink("usage", grant)));
   return [h("ul.folders", { "aria-label": "Folders" }, links), empty("You may read only these prefixes.")];
 }
 

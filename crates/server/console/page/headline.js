@@ -59,6 +59,15 @@ function describe({ status, is_outside, is_cut_off }) {
   return ["good", title, length === 1 ? "It is the only member." : `All ${count(length, "member")} are healthy.`];
 }
 
+/**
+ * Changes when the headline does, but not with the time that an outage has lasted.
+ * @param {Overview} overview
+ */
+export function condition(overview) {
+  const [tone, title, detail] = describe(overview);
+  return tone === "bad" ? title : `${title} ${detail}`;
+}
+
 /** @param {Overview} overview */
 function lastChange({ status, timelines }) {
   const last = timelines.at(-1);

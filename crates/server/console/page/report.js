@@ -51,6 +51,11 @@ export class Report {
     redraw();
   }
 
+  /** Lets the next `refresh` ask again. Unlike `reload`, this keeps an answer that is under way. */
+  expire() {
+    this.#pauseMs = 0;
+  }
+
   /** Asks again now. */
   reload() {
     this.#question += 1;

@@ -103,6 +103,37 @@ function madeUp({ status, monitor, ...rest }, samplesAfter) {
   };
 }
 
+/** @param {import("./harness.js").Page} page */
+async function doctor(page) {
+  /** @type {import("playwright-core").Route[]} */
+  const held = [];
+  await page.route("**/api/doctor", (route) =>
+    isElecting ? void held.push(route) : route.fulfill({ json: { findings: [], examined: ["db-1"] } }),
+  );
+  await goTo(page, "Doctor");
+  await sees(page, panel("Failing now"), "Nothing is failing");
+
+  isElecting = true;
+  await sees(page, ".headline", "Electing a primary");
+  assert.doesNotMatch(await page.innerText("main"), /Nothing is failing/);
+  await sees(page, ".headline", "No writes for at least");
+  assert.equal(held.length, 1);
+  const findings = [{ failing: true, problem: "there is no primary", advice: "wait" }];
+  await held[0]?.fulfill({ json: { findings, examined: ["db-1"] } });
+  await sees(page, panel("Failing now"), "there is no primary");
+  isElecting = false;
+}
+
+/** @param {import("./harness.js").Page} page */
+async function restorePoints(page) {
+  const restorable = { spans: [], restore_points: [], partial: true, problem: "" };
+  await page.route("**/api/backups", (route) =>
+    route.fulfill({ json: { url: "s3://backups", backups: [], unreadable: [], restorable } }),
+  );
+  await goTo(page, "Backups");
+  await sees(page, panel("Restore points"), "Only the newest WAL", "understudy backup list --search-time");
+}
+
 await inBrowser(async (open) => {
   const page = await open(server(cluster.primary), async (page) => {
     await page.route("**/api/history", (route) =>
@@ -148,4 +179,7 @@ await inBrowser(async (open) => {
   await sees(page, panel("Timelines"), "Timeline 9", HOSTILE, "3 earlier");
   await sees(page, ".headline", "accepts writes");
   await inspect(page, "timelines");
+
+  await doctor(page);
+  await restorePoints(page);
 });

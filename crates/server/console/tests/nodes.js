@@ -1,6 +1,7 @@
-// Pages whose node serves no reads or was removed, and a backup whose node dies.
+// Pages whose node serves no reads or was removed, a backup whose node dies, and one that a client stores.
 
 import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
 import { cluster, goTo, inBrowser, panel, sees, server, understudy } from "./harness.js";
 
 /** @typedef {import("./harness.js").Page} Page */
@@ -35,12 +36,30 @@ async function dyingBackup(page) {
   await page.unrouteAll({ behavior: "ignoreErrors" });
 }
 
+/**
+ * The rate limit keeps the backup running until the page has seen it. The page cannot know how it ends.
+ * @param {Page} page
+ */
+async function fetchedBackup(page) {
+  await goTo(page, "Backups");
+  const words = ["backup", "create", "--to", "-", "--rate-limit", "1KiB", "--endpoints", server("n1").address];
+  const command = spawn(cluster.binary, words, { stdio: ["ignore", "ignore", "inherit"] });
+  await sees(page, panel("Backups"), "is sending a backup to a client").finally(() => command.kill());
+  await page.getByText("is sending a backup").waitFor({ state: "detached" });
+
+  // The page would report a lost backup at the fourth answer.
+  for (let answers = 0; answers < 5; answers += 1) await page.waitForResponse("**/api/overview");
+  assert.doesNotMatch(await page.innerText("main"), /has not been completed/);
+  await page.close();
+}
+
 await inBrowser(async (open) => {
   const warm = await open(server("n3"));
   await goTo(warm, "Keys");
   await sees(warm, "tbody tr", "greeting", "hello");
   await warm.close();
 
+  await fetchedBackup(await open(server("n1")));
   await dyingBackup(await open(server("n1")));
 
   await understudy("members", "remove", "n3");

@@ -14,6 +14,9 @@ await understudy("put", "shop/tea", "green");
 await understudy("role", "add", "clerk");
 for (const prefix of ["shop/", "team1", "team2"])
   await understudy("role", "grant", "clerk", "--read", "--prefix", prefix);
+await understudy("put", "config/motto", "enjoy");
+await understudy("put", "config/motto2", "secret");
+await understudy("role", "grant", "clerk", "--read", "--key", "config/motto");
 await understudy("user", "add", "cy", "--role", "clerk");
 Object.assign(process.env, { UNDERSTUDY_USER: "ann", UNDERSTUDY_PASSWORD: PASSWORD });
 await understudy("access", "enable");
@@ -57,9 +60,18 @@ await inBrowser(async (open) => {
   await press(page, "Log out");
 
   await logIn(page, "cy");
-  for (const view of ["Keys", "Usage"]) {
+  await goTo(page, "Keys");
+  await page.getByRole("link", { name: "config/" }).click();
+  await press(page, "config/motto");
+  await sees(page, "pre", "enjoy");
+  await sees(page, "main", "Only the keys that you may read");
+  assert.equal(await page.locator("tbody tr").count(), 1);
+  for (const [view, ...folders] of /** @type {const} */ ([
+    ["Keys", "config/"],
+    ["Usage", "team1", "team2"],
+  ])) {
     await goTo(page, view);
-    await sees(page, ".folders", "shop/", "team1", "team2");
+    await sees(page, ".folders", "shop/", ...folders);
     await page.getByRole("link", { name: "shop/" }).click();
     await sees(page, "tbody tr", "shop/tea");
   }

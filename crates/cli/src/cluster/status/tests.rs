@@ -118,7 +118,8 @@ fn the_work_of_the_archiver_and_running_backups_are_shown() {
     };
     let mut status = v1::StatusResponse { archive: Some(archive), ..status() };
     let phase = "storing files".to_owned();
-    status.members[0].backups = vec![v1::RunningBackup { phase, bytes_total: 90, bytes_done: 60, bytes_reused: 50 }];
+    status.members[0].backups =
+        vec![v1::RunningBackup { phase, bytes_total: 90, bytes_done: 60, bytes_reused: 50, fetched: false }];
     let lines = "archiver  segments: 0; failures: 2, the last 00000001.history at 2026-12-17T07:15:09Z; counted since \
                  2026-12-17T07:15:00Z\n\
                  backup    of a, storing files: 60 B of 90 B complete, 50 B of that reused\n";

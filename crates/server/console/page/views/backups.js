@@ -39,6 +39,15 @@ function spans(restorable) {
 }
 
 /**
+ * Says where the restore points are that this view does not show.
+ * @param {ListBackupsResponse["restorable"]} restorable
+ */
+const searchLimit = (restorable) =>
+  restorable?.partial
+    ? empty("Only the newest WAL was searched; ", code("understudy backup list --search-time 1m"), " may find more.")
+    : empty("A restore point appears here and in ", code("understudy backup list"), " once its WAL is archived.");
+
+/**
  * What the primary has found in the repository.
  * @param {StatusResponse} status
  */
@@ -73,9 +82,10 @@ function notes(status, listed) {
   const hasVanished = begun && isOver && !last && !isListed;
   return [
     hasVanished && note("bad", `The backup that ${begun.node} was making at ${time(begun.at)} has not been completed.`),
-    running(status).map(({ node, phase, bytes_done, bytes_total }) =>
-      note("plain", `${node} is making a backup: ${phase}, ${bytes(bytes_done)} of ${bytes(bytes_total)}`),
-    ),
+    running(status).map(({ node, phase, bytes_done, bytes_total, fetched }) => {
+      const work = fetched ? "is sending a backup to a client" : "is making a backup";
+      return note("plain", `${node} ${work}: ${phase}, ${bytes(bytes_done)} of ${bytes(bytes_total)}`);
+    }),
     last?.problem && note("bad", `The backup has failed at ${time(last.ended_ms)}: ${last.problem}`),
     last?.id && note("good", `The backup ${last.id} was completed at ${time(last.ended_ms)}.`),
   ];
@@ -132,12 +142,13 @@ export const backups = {
       ),
       panel(
         "Restore points",
-        restorable?.partial && "Only the newest WAL was searched",
+        null,
         table(restorable?.restore_points.toReversed() ?? [], "No restore point was found.", [
           ["Name", (point) => point.name],
           ["Time", (point) => time(point.time), "tight"],
           ["Position", (point) => code(position(point.position)), "tight"],
         ]),
+        searchLimit(restorable),
       ),
     ]);
   },

@@ -4,11 +4,19 @@ import { call } from "../calls.js";
 import { nearest } from "../cluster.js";
 import { h } from "../dom.js";
 import { list, time } from "../format.js";
-import { button, icon, note, panel } from "../parts.js";
+import { condition } from "../headline.js";
+import { button, empty, icon, note, panel } from "../parts.js";
 import { Report } from "../report.js";
 
+/** The condition of the cluster now, and when the last examination began. */
+let [present, asked] = ["", ""];
+
 // The node asks every member, and the repository.
-const report = new Report(15_000, () => call(nearest(), "doctor"));
+const report = new Report(15_000, async () => {
+  const askedIn = present;
+  asked = askedIn;
+  return { ...(await call(nearest(), "doctor")), askedIn };
+});
 
 /** @param {Calls["doctor"]["findings"][number]} finding */
 const item = ({ failing, problem, advice }) =>
@@ -17,13 +25,18 @@ const item = ({ failing, problem, advice }) =>
 /** @type {View} */
 export const doctor = {
   title: "Doctor",
-  refresh: () => report.refresh(),
+  refresh(overview) {
+    present = condition(overview);
+    if (present !== asked) report.expire();
+    void report.refresh();
+  },
   render: () =>
-    report.render(({ findings, examined }) => {
+    report.render(({ findings, examined, askedIn }) => {
       /** @type {(failing: boolean, ifNone: string) => Child} */
       const section = (failing, ifNone) => {
         const found = findings.filter((finding) => finding.failing === failing);
-        return found.length > 0 ? h("ul.findings", {}, found.map(item)) : note("good", ifNone);
+        if (found.length > 0) return h("ul.findings", {}, found.map(item));
+        return askedIn === present ? note("good", ifNone) : empty("The cluster has changed; examining it again…");
       };
       const aside = [
         `Examined ${list(examined.toSorted())} at ${time(report.answeredAt)}`,

@@ -1,9 +1,9 @@
 // Browses the keys as folders, a page at a time, and follows their changes.
 
 import { call } from "../calls.js";
-import { cluster, nameOf, withData } from "../cluster.js";
+import { nameOf, withData } from "../cluster.js";
 import { h, redraw } from "../dom.js";
-import { crumbs, folderLink, grantedFolders, KEY_CHARS_MAX, keyLink, parameter, prefixField } from "../folders.js";
+import { crumbs, folderLink, KEY_CHARS_MAX, keyLink, parameter, prefixField } from "../folders.js";
 import {
   bytes,
   cut,
@@ -39,13 +39,10 @@ let isRaw = false;
 
 /** @typedef {Key & { value?: Value, changedAt: number }} Row */
 
-/** @type {Report<{ node: string, folders: string[], rows: Row[], next: string }>} */
+/** @type {Report<{ node: string, folders: string[], rows: Row[], next: string, partial?: boolean }>} */
 const page = new Report(1000, async () => {
   const [node, before] = [withData(), page.data?.rows];
-  if (cluster.shown && grantedFolders("keys", cluster.shown.overview, prefix)) {
-    return { node, folders: [], rows: [], next: "" };
-  }
-  const { folders, keys, next } = await call(node, "keys", { prefix, start: starts.at(-1) ?? "" }, 6000);
+  const { folders, keys, next, partial } = await call(node, "keys", { prefix, start: starts.at(-1) ?? "" }, 6000);
   /** @type {Row[]} */
   const rows = keys.map((key) => {
     const old = before?.find((row) => row.key === key.key);
@@ -63,7 +60,7 @@ const page = new Report(1000, async () => {
     );
     lacking.forEach((row, index) => (row.value = values[index] ?? undefined));
   }
-  return { node, folders, rows, next };
+  return { node, folders, rows, next, partial };
 });
 
 /** @type {Report<{ value: Value | null, text: string, json?: string }>} */
@@ -191,7 +188,9 @@ export const keys = {
       h(
         "div.keys.stack",
         {},
-        grantedFolders("keys", overview, prefix) ?? [page.render(listing), behind(overview.status)],
+        page.render(listing),
+        page.data?.partial && empty("Only the keys that you may read are listed."),
+        behind(overview.status),
       ),
     );
   },

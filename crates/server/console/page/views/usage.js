@@ -77,7 +77,7 @@ export const usage = {
   refresh(overview) {
     if (overview.monitor) void nodes.refresh();
     const wanted = toBase64(parameter("prefix"));
-    if (grantedFolders("usage", overview, wanted)) return;
+    if (grantedFolders(overview, wanted)) return;
     if (wanted !== prefix) {
       prefix = wanted;
       keys.restart();
@@ -86,7 +86,7 @@ export const usage = {
   },
   render(overview) {
     const wanted = toBase64(parameter("prefix"));
-    const granted = grantedFolders("usage", overview, wanted);
+    const granted = grantedFolders(overview, wanted);
     const usage = granted ? undefined : keys.data;
     const aside = [usage && `Before compression, on ${usage.answered_by}`, folderLink("keys", wanted, "Browse")];
     const toolbar = h("div.toolbar", {}, prefixField("usage"));

@@ -61,7 +61,9 @@ pub async fn list(Call { console, caller, arguments, .. }: Call<List>) -> Answer
     });
     let folders: Vec<String> = listing.folders.iter().map(|folder| BASE64.encode(folder)).collect();
     let next = BASE64.encode(listing.next.unwrap_or_default());
-    answer(&json!({ "folders": folders, "keys": keys.collect::<Vec<_>>(), "next": next }))
+    answer(
+        &json!({ "folders": folders, "keys": keys.collect::<Vec<_>>(), "next": next, "partial": listing.is_partial }),
+    )
 }
 
 #[derive(Deserialize)]
