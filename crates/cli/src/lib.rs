@@ -43,7 +43,10 @@ use crate::timeout::Timeout;
 
 /// Runs the command in the arguments of the process, and ends the process.
 pub fn main() -> ! {
-    let cli = Cli::from_words(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
+    let words = Vec::from_iter(std::env::args_os());
+    lock::supervisor::run_if_started(&words);
+
+    let cli = Cli::from_words(words).unwrap_or_else(|error| error.exit());
     let is_server = matches!(cli.command, Command::Server(_));
     let runtime = tokio::runtime::Runtime::new().unwrap_or_else(|error| {
         print_note(format!("error: cannot start threads: {error}"));

@@ -231,10 +231,22 @@ async fn a_command_runs_only_while_its_lock_is_held() -> Result<()> {
     let (mut parent, _) = hold(&cluster, "5s", "trap '' TERM; (sleep 600 &); echo 0").await?;
     assert_eq!((parent.line().await?, parent.end().await?.0), (None, Some(0)));
 
-    let (mut killed, _) = hold(&cluster, "1h", "echo 0; exec sleep 600").await?;
-    killed.signal(Signal::KILL)?;
-    assert_eq!(killed.line().await?, None);
-    understudy(&cluster, &["delete", "--prefix", "l/"])?;
+    // Nothing outlives a killed `lock`: no grandchild, no daemon, and no orphan that has only got SIGTERM so far.
+    for script in [
+        "trap '' TERM; (setsid sleep 600 &); sh -c 'echo 0; sleep 600'; true",
+        "trap '' TERM; (while kill -0 $$; do :; done; echo 0; sleep 600) &",
+    ] {
+        let (mut killed, _) = hold(&cluster, "1h", script).await?;
+        killed.signal(Signal::KILL)?;
+        assert_eq!(killed.line().await?, None);
+        understudy(&cluster, &["delete", "--prefix", "l/"])?;
+    }
+
+    let (mut unsupervised, _) = hold(&cluster, "1h", "sleep 600 & echo 0; kill -KILL $PPID; wait").await?;
+    assert_eq!(unsupervised.line().await?, None);
+    assert_eq!(unsupervised.end().await?.0, Some(137));
+    let missing = Running::start(&cluster, &["lock", "l", "--", "/no/such/command"])?;
+    assert_eq!(missing.end().await?.0, Some(127));
 
     let (mut cut_off, _) = hold(&cluster, "3s", SCRIPT).await?;
     let names = cluster.names();

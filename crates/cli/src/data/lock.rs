@@ -2,19 +2,19 @@
 
 pub mod args;
 pub mod process;
+pub mod supervisor;
 
-use std::io::ErrorKind;
 use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use understudy_client::{Client, Lock};
 use understudy_types::text::shown;
 
 use self::args::LockArgs;
-use self::process::{Process, Signals, code_of_signal};
+use self::process::{Signals, code_of_signal};
 use crate::exit::Exit;
 use crate::output::print_note;
 
@@ -72,17 +72,9 @@ async fn acquire(client: &Client, args: &LockArgs, signals: &mut Signals) -> any
 }
 
 async fn supervise(lock: &Lock, args: &LockArgs, signals: &mut Signals) -> anyhow::Result<Exit> {
-    let Some((binary, arguments)) = args.command.split_first() else { bail!("give a command after --") };
-    let mut process = match Process::start(binary, arguments, lock.token()) {
-        Ok(process) => process,
-        Err(error) => {
-            let binary = binary.to_string_lossy();
-            let hint = if binary.contains(' ') { "; for a shell, write sh -c before it" } else { "" };
-            print_note(format!("error: cannot run \"{}\": {error}{hint}", shown(&binary)));
-            return Ok(Exit::Command(if error.kind() == ErrorKind::NotFound { 127 } else { 126 }));
-        }
-    };
     let (name, grace) = (shown(&args.name), (args.ttl.0 / GRACE_DIVISOR).min(GRACE_MAX));
+    let mut process =
+        supervisor::start(&args.command, lock.token(), grace).context("cannot start the supervisor of the command")?;
     let (mut lost, mut running_out) = (pin!(lock.lost()), pin!(running_out(lock, grace)));
     let ended = loop {
         tokio::select! {
@@ -94,8 +86,10 @@ async fn supervise(lock: &Lock, args: &LockArgs, signals: &mut Signals) -> anyho
         }
     };
     let was_held = lock.is_held();
-    // What the command has left behind must not run beside the next holder either.
-    let left = process.stop(Instant::now() + lock.lease().remaining().min(grace)).await;
+    process.pass_on(supervisor::STOP_REQUEST);
+    // After the end of the supervisor, processes remain only if it was killed or could not end them.
+    let time_left = if ended.is_ok() { Duration::ZERO } else { lock.lease().remaining().min(grace) };
+    let left = process.kill_at(Instant::now() + time_left).await;
     if !left.is_empty() {
         let pids: Vec<String> = left.iter().map(|pid| pid.as_raw_pid().to_string()).collect();
         bail!("cannot end the processes {}, which now run without lock \"{name}\"; end them yourself", pids.join(", "));

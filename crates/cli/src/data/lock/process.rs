@@ -1,10 +1,9 @@
-//! The command that runs under a lock, and its signals.
+//! A child process with its descendants and signals: the command that runs under a lock, or its supervisor.
 //!
 //! The command stays in our process group, so that it can use the terminal. Its descendants are therefore found in `/proc`.
 //! This process adopts those whose parent ends, so that none escapes.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
@@ -20,7 +19,6 @@ use rustix::process::{
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
-use understudy_types::variable;
 
 const PASSED_ON: [Signal; 6] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
 const POLL: Duration = Duration::from_millis(10);
@@ -68,23 +66,18 @@ pub struct Process {
 }
 
 impl Process {
-    /// Must be called on the main thread: the kernel kills the command when the thread that has started it ends.
-    pub fn start(binary: &OsString, arguments: &[OsString], fencing_token: u64) -> io::Result<Self> {
-        let mut command = Command::new(binary);
-        command.args(arguments);
-        command
-            .envs([variable::FENCING_TOKEN, variable::FENCING_REVISION].map(|name| (name, fencing_token.to_string())));
-
+    /// Must be called on the main thread: the kernel sends `at_parent_death` when the thread that has started the command ends.
+    pub fn start(mut command: Command, at_parent_death: Signal) -> io::Result<Self> {
         let parent = getpid();
         set_child_subreaper(Some(parent))?;
         let inherited = processes().filter(|(_, stat)| stat.ppid == parent.as_raw_pid()).map(|(pid, _)| pid).collect();
-        let die_with_parent = move || {
-            set_parent_process_death_signal(Some(Signal::KILL))?;
+        let watch_parent = move || {
+            set_parent_process_death_signal(Some(at_parent_death))?;
             if getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
         };
         #[expect(unsafe_code, reason = "the function makes two system calls, and neither allocates nor locks")]
         unsafe {
-            command.pre_exec(die_with_parent);
+            command.pre_exec(watch_parent);
         }
         command.spawn().map(|child| Self { child, inherited })
     }
@@ -96,10 +89,7 @@ impl Process {
             if let Ok(status) = timeout(REAP_INTERVAL, self.child.wait()).await {
                 break status?;
             }
-            let has_ended = |(pid, stat): &(Pid, Stat)| self.is_child(*pid, stat) && stat.state == ZOMBIE;
-            for (pid, _) in processes().filter(has_ended).filter(|(pid, _)| Some(*pid) != self.pid()) {
-                waitpid(Some(pid), WaitOptions::NOHANG)?;
-            }
+            self.reap_adopted()?;
         };
         Ok(code(status).or_else(|| status.signal().map(code_of_signal)).unwrap_or(u8::MAX))
     }
@@ -112,11 +102,15 @@ impl Process {
         }
     }
 
-    /// Sends SIGTERM to the command and its descendants, and SIGKILL to those that still run at `deadline`. Returns
+    /// Sends SIGTERM to the command and its descendants.
+    pub fn terminate(&self) {
+        send(self.running(), Signal::TERM);
+    }
+
+    /// Waits for the end of the command and its descendants, and sends SIGKILL to those that still run at `deadline`. Returns
     /// those that cannot be ended, for example because they belong to another user.
-    pub async fn stop(&self, deadline: Instant) -> Vec<Pid> {
+    pub async fn kill_at(&mut self, deadline: Instant) -> Vec<Pid> {
         let mut running = self.running();
-        send(running.iter().copied(), Signal::TERM);
         let give_up = deadline.max(Instant::now()) + KILL_TIME_MAX;
         while !running.is_empty() && Instant::now() < give_up {
             if Instant::now() + POLL >= deadline {
@@ -125,7 +119,19 @@ impl Process {
             sleep(POLL).await;
             running = self.running();
         }
+
+        // The first process of a container may never remove zombies.
+        self.child.try_wait().ok();
+        self.reap_adopted().ok();
         running
+    }
+
+    fn reap_adopted(&self) -> io::Result<()> {
+        let has_ended = |(pid, stat): &(Pid, Stat)| self.is_child(*pid, stat) && stat.state == ZOMBIE;
+        for (pid, _) in processes().filter(has_ended).filter(|(pid, _)| Some(*pid) != self.pid()) {
+            waitpid(Some(pid), WaitOptions::NOHANG)?;
+        }
+        Ok(())
     }
 
     fn is_child(&self, pid: Pid, stat: &Stat) -> bool {
@@ -174,10 +180,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_exit_code_is_that_of_a_shell() {
-        for (script, code) in
-            [("exit $UNDERSTUDY_FENCING_TOKEN", 42), ("exit $UNDERSTUDY_FENCING_REVISION", 42), ("kill -TERM $$", 143)]
-        {
-            let mut process = Process::start(&"sh".into(), &["-c".into(), script.into()], 42).unwrap();
+        for (script, code) in [("exit 42", 42), ("kill -TERM $$", 143)] {
+            let mut command = Command::new("sh");
+            command.args(["-c", script]);
+            let mut process = Process::start(command, Signal::KILL).unwrap();
             assert_eq!(process.wait().await.unwrap(), code);
         }
     }
