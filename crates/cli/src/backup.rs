@@ -34,8 +34,8 @@ pub struct IntentArgs {
     /// For a drill or a staging cluster: the new cluster does not archive, and never affects the old one or its repository
     #[arg(long)]
     pub copy: bool,
-    /// The earlier name of --copy
-    #[arg(long)]
+    /// The same as --copy
+    #[arg(long, hide = true)]
     no_archive: bool,
     /// The old cluster is to stay out: it refuses writes as soon as it learns of the new one
     #[arg(long, conflicts_with_all = ["copy", "no_archive"])]

@@ -35,7 +35,7 @@ pub struct ReadArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ReadLevel {
-    /// Every commit acknowledged at level on or remote_apply before the read; only the primary answers
+    /// Every commit acknowledged at level on or remote_apply before the read; it needs the primary
     Linearizable,
     /// Everything up to the token
     Session,
