@@ -1,4 +1,4 @@
-//! The table of `docs/operate/new-life.md` (INV-AFTER-RESTORE). `etcd::kv::rewinds` has more about revisions, and `restored_users` about logins.
+//! The table of `docs/operate/after-a-restore.md` (INV-AFTER-RESTORE). `etcd::kv::rewinds` has more about revisions, and `restored_users` about logins.
 
 mod state;
 

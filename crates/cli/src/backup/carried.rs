@@ -15,7 +15,7 @@ use crate::backup::report::shell_word;
 use crate::output::{JsonPosition, counted, one_line, print_note};
 
 const MOVE_WARNING: &str = "if the cluster now runs on older copies of its disks, fencing tokens and revisions go back; \
-                            docs/operate/new-life.md says what to do then";
+                            docs/operate/after-a-restore.md says what to do then";
 /// How long several moved members get to elect a primary.
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
 
