@@ -89,7 +89,7 @@ async fn backups_are_made_verified_and_removed() -> Result<()> {
     let summary = json(&cluster, &["verify"]).await?;
     ensure!(summary["backups"] == 3 && summary["problems"] == 0, "{summary}");
 
-    let ids = vec![automatic["id"].clone(), first["id"].clone()];
+    let ids = vec![first["id"].clone(), automatic["id"].clone()];
     let expired = json(&cluster, &["expire", "--keep", "1"]).await?;
     ensure!(expired["removed"] == Value::Array(ids) && expired["files"] == 0, "{expired}");
     age_holds(&cluster_dir)?;
