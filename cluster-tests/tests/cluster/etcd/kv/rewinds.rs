@@ -63,8 +63,7 @@ async fn restores_and_the_promotion_of_a_copy_use_no_revision_again() -> Result<
     let stale = RangeRequest { serializable: true, ..get("a") };
     let found = wait::until("the copy", async || Ok(copied.range(stale.clone()).await.ok())).await?;
     assert_eq!(found.into_inner().kvs[0].mod_revision, kept);
-    understudy(&["--endpoints", copy.address("s"), "--timeout", "60s", "promote", "--replace", "--allow-data-loss"])
-        .await?;
+    understudy(&["--endpoints", copy.address("s"), "--timeout", "60s", "promote", "--copy"]).await?;
     let mut lost = check_rewind(&copy, "s", kept, write(&mut kv, "a", "lost").await?).await?;
     copy.finish().await?;
 
