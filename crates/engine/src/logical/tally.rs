@@ -40,6 +40,11 @@ impl Tally {
     /// In a record.
     pub(crate) const BYTES_MAX: u64 = (80 + 16 * ORIGINS_MAX + 4 * EXAMPLES_MAX + EXAMPLES_BYTES_MAX) as u64;
 
+    /// Whether the source has ever sent a write of another cluster.
+    pub fn has_relayed_writes(&self) -> bool {
+        self.origins.values().any(|after| after.is_valid())
+    }
+
     pub(crate) fn read(overlay: &mut TxnOverlay<'_>, id: SubscriptionId) -> Result<Self, OverlayError> {
         match overlay.get(Space::System, &tables::tally_key(id), Values::Read)? {
             Some(stored) => {

@@ -7,8 +7,8 @@ use understudy_api::v1::{self, SubscriptionState};
 use understudy_client::{Commit, GlobalId, Reason, Step, Txn};
 
 use super::faults::{back_up, release_slot, restore};
-use super::outlast_sweeps;
 use super::site::{NAME, NODE, Site, expect_refusal};
+use super::{HOUR, expiring_keys, outlast_sweeps};
 
 fn request() -> v1::ResyncSubscriptionRequest {
     v1::ResyncSubscriptionRequest { name: NAME.to_owned(), ..Default::default() }
@@ -81,6 +81,16 @@ async fn a_chain_follows_a_restored_source_one_resync_at_a_time_but_not_a_strang
     resync(&c).await?;
     assert_eq!(c.values(&KEYS).await?, ["1", "1", ""]);
     assert_eq!(c.subscription().await?.stale_changes, 0);
+
+    // The middle of a chain knows which keys expire only after its own drop.
+    a.client.txn(Txn::new().then(Step::put("k/ttl", "").ttl(HOUR))).await?;
+    b.catch_up().await?;
+    c.catch_up().await?;
+    expect_refusal(c.unsubscribe(false).await, Reason::Refused, "first drop its subscription copy")?;
+    b.unsubscribe(false).await?;
+    c.catch_up().await?;
+    c.unsubscribe(false).await?;
+    assert_eq!(expiring_keys(&c).await?, ["k/ttl"]);
     tokio::try_join!(a.finish(), b.finish(), c.finish()).map(drop)
 }
 

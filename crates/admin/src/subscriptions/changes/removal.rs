@@ -11,6 +11,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use understudy_api::convert::escape;
 use understudy_api::error::RpcError;
+use understudy_api::v1;
 use understudy_client::{Client, ClientError, Item, ReadOptions, Scan, ScanStream};
 use understudy_engine::{Catalog, Subscription, SubscriptionAction, SubscriptionState};
 use understudy_rules::access::Caller;
@@ -92,6 +93,7 @@ impl Removal<'_> {
     /// Drops the slot, unless the expiry cannot be carried over. Returns the applied position.
     async fn leave_source(&self) -> Result<Option<Position>, RpcError> {
         let applied = self.applied().await?;
+        self.check_chain().await?;
         self.check(applied).await?;
 
         if has_slot(self.subscription) {
@@ -115,6 +117,38 @@ impl Removal<'_> {
         live.progress = Some(progress);
         live.note_applied(cursor.clone(), cursor.position);
         Ok(live.consistent())
+    }
+
+    /// A source that follows a third cluster does not know which of its own copies expire.
+    async fn check_chain(&self) -> Result<(), RpcError> {
+        if !self.service.database.tally(&Caller::Server, self.subscription.id).await?.has_relayed_writes() {
+            return Ok(());
+        }
+
+        let step = self.step();
+        let listed = step.at_source(self.source.list_subscriptions()).await.map_err(|error| {
+            let why = format!(
+                "some keys come from a third cluster, and the source does not say whether it still follows that one: {}; give \
+                 the user the role monitor there, or {WITHOUT_SOURCE}",
+                cause(&error, &self.subscription.connection)
+            );
+            step.refused(DONE, &why)
+        })?;
+
+        let catalog = self.service.primary(DROP)?.catalog().get();
+        let sources = catalog.subscriptions.values().map(|it| it.source);
+        let known = Vec::from_iter(sources.chain([self.service.subscriber.system_id()]).map(|id| id.to_string()));
+        let hides_expiry =
+            |it: &&v1::Subscription| !known.contains(&it.source_system_id) && may_overlap(it, &self.subscription.keys);
+        let Some(upstream) = listed.subscriptions.iter().find(hides_expiry) else { return Ok(()) };
+
+        let why = format!(
+            "the source copies keys from cluster {}, and does not know which of them expire; first drop its subscription {}, or \
+             subscribe to that cluster directly; otherwise {WITHOUT_SOURCE}",
+            one_line(&upstream.source_system_id),
+            one_line(&upstream.name)
+        );
+        Err(step.refused(DONE, &why))
     }
 
     /// The source may keep a lease alive for longer than its remaining time. If the expiry of the copy can travel to the source,
@@ -198,6 +232,14 @@ fn unusable(change: &Change, why: &str) -> RpcError {
 /// The slot of a restored subscription belongs to the original cluster, which may still use it.
 fn has_slot(subscription: &Subscription) -> bool {
     subscription.state != SubscriptionState::Restored
+}
+
+/// A source shows the ranges of its subscriptions only to a user who may read all keys.
+fn may_overlap(upstream: &v1::Subscription, keys: &KeySet) -> bool {
+    let overlaps = |range: &v1::keys::Range| {
+        keys.first_from(&range.start).is_some_and(|ours| range.end.is_empty() || ours.start < range.end)
+    };
+    upstream.keys.is_empty() || upstream.keys.iter().any(overlaps)
 }
 
 /// The keys that this cluster sends to a subscriber, or gets from another source.
