@@ -67,8 +67,13 @@ pub async fn run(client: &Client, global: &Global, command: SubscriptionCommand)
                 let drop = command_for(source, format!("slot drop {slot}"));
                 print_note(format!("note: the source may still keep WAL; there, run `{drop}`"));
             }
+            let expiry = if keep_slot {
+                "and no copied key ever expires"
+            } else {
+                "with the expiry that they have on the source"
+            };
             Ok(Report::new(
-                format!("dropped subscription {name}; its keys stay\n"),
+                format!("dropped subscription {name}; its keys stay, {expiry}\n"),
                 json!({ "name": name.as_str(), "kept_slot": slot }),
             ))
         }

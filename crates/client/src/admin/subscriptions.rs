@@ -63,7 +63,7 @@ impl Client {
         self.change(send).await
     }
 
-    /// Drops a subscription and its slot on the source. The copied keys stay.
+    /// Drops a subscription and its slot on the source. The copied keys stay, and expire if they do on the source.
     pub async fn drop_subscription(
         &self,
         mut request: v1::DropSubscriptionRequest,
