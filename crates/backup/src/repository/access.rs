@@ -105,27 +105,54 @@ impl Repository {
             return Ok(());
         }
         let (path, access) = (self.access_path(revision), without_key(access));
-        let is_stored = match self.read_access(revision).await {
-            Ok(Some(found)) if found == access || access == placeholder(&found) => true,
-            Ok(Some(found)) if is_placeholder(&found) => {
-                self.store.remove(&path).await?;
-                false
-            }
+        let text = || access_text(&access).into();
+        let mut found = self.read_access(revision).await;
+        if matches!(found, Ok(None)) && !self.store.create_private(&path, text()).await? {
+            // Another writer was faster, and may have stored a placeholder.
+            found = self.read_access(revision).await;
+        }
+        match found {
+            Ok(None) => {}
+            Ok(Some(found)) if found == access || access == placeholder(&found) => {}
+            // Without a file, a restore would not know that the cluster was protected.
+            Ok(Some(found)) if is_placeholder(&found) => self.store.replace_private(&path, text()).await?,
             Ok(Some(_)) => return Err(RepositoryError::Different { object: self.store.url_of(&path) }),
-            Ok(None) => false,
             Err(RepositoryError::DamagedAccess { .. }) => {
                 self.store.prove_key().await?;
                 self.store.remove(&path).await?;
-                false
+                self.store.create_private(&path, text()).await?;
             }
             Err(error) => return Err(error),
-        };
-        if !is_stored {
-            self.store.create_private(&path, access_text(&access).into()).await?;
         }
+
         for older in revisions.into_iter().filter(|older| *older < revision) {
             self.store.remove(&self.access_path(older)).await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use understudy_types::SystemId;
+
+    use super::super::fakes::FaultyStore;
+    use super::*;
+
+    #[tokio::test]
+    async fn users_prevail_over_a_placeholder_that_is_stored_at_the_same_time() {
+        let removed_users = vec!["bob".parse().unwrap()];
+        let users = Access { revision: 1, enabled: true, removed_users, ..Access::default() };
+        let withheld = placeholder(&users);
+        for seed in 0..32 {
+            let store = FaultyStore::default();
+            store.shuffle(seed);
+            let repository = Repository::in_store(Arc::new(store), SystemId::new(1));
+
+            tokio::try_join!(repository.put_access(&withheld), repository.put_access(&users)).unwrap();
+            assert_eq!(repository.access(0).await.unwrap().as_ref(), Some(&users), "{seed}");
+        }
     }
 }

@@ -86,8 +86,21 @@ impl Store {
     }
 
     /// Like [`Store::create`], but only the owner can read the file, and enter the directory that it is in.
-    pub async fn create_private(&self, path: &str, bytes: Bytes) -> Result<(), RepositoryError> {
-        let Some(root) = self.directory() else { return self.create(path, bytes).await.map(drop) };
+    pub async fn create_private(&self, path: &str, bytes: Bytes) -> Result<bool, RepositoryError> {
+        self.write_private(path, Box::pin(self.create(path, bytes))).await
+    }
+
+    /// Like [`Store::replace`], and as private as [`Store::create_private`].
+    pub async fn replace_private(&self, path: &str, bytes: Bytes) -> Result<(), RepositoryError> {
+        self.write_private(path, Box::pin(self.replace(path, bytes))).await
+    }
+
+    async fn write_private<T>(
+        &self,
+        path: &str,
+        write: impl Future<Output = Result<T, RepositoryError>>,
+    ) -> Result<T, RepositoryError> {
+        let Some(root) = self.directory() else { return write.await };
         // The directory would count as an object beside which no key is created.
         self.cipher_for_writes().await?;
         let file = root.join(path);
@@ -95,13 +108,15 @@ impl Store {
         let prepare =
             async move { tokio::task::spawn_blocking(move || create_private_dir(&root, &dir)).await?.map_err(generic) };
         self.run("write", path, 0, prepare).await?;
-        self.create(path, bytes).await?;
+        let written = write.await?;
         let restrict = move || match private::restrict(&file) {
             // Another server has stored a newer object and removed this one.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             restricted => restricted,
         };
-        self.run("write", path, 0, async move { tokio::task::spawn_blocking(restrict).await?.map_err(generic) }).await
+        self.run("write", path, 0, async move { tokio::task::spawn_blocking(restrict).await?.map_err(generic) })
+            .await?;
+        Ok(written)
     }
 
     /// The path of `dir`, if every account that reaches the repository can read the plain files in it.
