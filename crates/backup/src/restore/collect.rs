@@ -101,7 +101,10 @@ async fn fetch_users(
     let before = known.clone().unwrap_or_default();
     match command_users::fetch(&asked.command, asked.index.wal().latest(), &before).await? {
         ArchivedUsers::Newer(access) => {
-            if request.intent != Some(Intent::Copy) && !users::is_locked(&access) {
+            // Locked users are stored as a placeholder, unless the repository knows better.
+            if request.intent != Some(Intent::Copy)
+                && (!users::is_locked(&access) || repository.access(access.revision).await?.is_none())
+            {
                 repository.put_access(&access).await?;
             }
             *known = Some(access);

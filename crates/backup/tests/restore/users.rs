@@ -171,8 +171,17 @@ async fn a_restore_command_delivers_the_newest_users_or_the_data_is_locked() {
     assert_eq!(names(&standby.access()), ["ann"]);
 
     // The repository keeps the fetched WAL for restores without the command.
-    restored_by(Request { intent: Some(Intent::Replace), ..copy }).await;
+    let replacement = Request { intent: Some(Intent::Replace), ..copy };
+    restored_by(replacement.clone()).await;
     assert_eq!(names(&restored_by(copy_of(cluster.url())).await), ["ann"]);
+
+    archive("00000000000000000002.users", "damaged");
+    archive("00000000000000000002.marker", "");
+    assert!(is_locked(&restored_by(replacement.clone()).await));
+    assert!(is_locked(&restored_by(copy_of(cluster.url())).await));
+    archive("00000000000000000002.users", &access_text(&access(2, &["eve"])));
+    restored_by(replacement).await;
+    assert_eq!(names(&restored_by(copy_of(cluster.url())).await), ["eve"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
