@@ -5,7 +5,8 @@
 const FAILURES: &str = "denied|not permitted|forbidden|input output|i o error|stale|not a directory|is a directory|too many|\
     no space|quota|read only|cannot create|cannot allocate|no such device|no such host|no such bucket|nosuchbucket|\
     bucket does not|containernotfound|command not found|not connected|refused|reset by|timed out|unreachable|no route|\
-    could not resolve|lost connection|broken pipe|not in gzip";
+    could not resolve|lost connection|broken pipe|not in gzip|needs cleaning|key not available|no medium|\
+    operation not supported|no data available|has been severed";
 
 /// How commands say that a file is missing.
 const ABSENCES: &str = "no such|nosuchkey|not found|notfound|blobnotfound|not exist|doesn t exist|cannot find|could not find|\
@@ -18,8 +19,9 @@ const ERRORS: &str = "error|fail|fatal|cannot|can t|could not|couldn t|unable|un
 
 /// Whether `message` names another failure than a missing file. Words that contain one of `paths` say nothing.
 pub(super) fn speaks_against_absence(message: &str, paths: &[&str]) -> bool {
+    let is_path = |token: &str| paths.iter().any(|path| token.contains(path));
     let mut words = String::from(" ");
-    for token in message.split_whitespace().filter(|token| !paths.iter().any(|path| token.contains(path))) {
+    for token in message.split_whitespace().filter(|token| !is_path(token)) {
         for word in token.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()) {
             words += &word.to_lowercase();
             words.push(' ');
@@ -27,8 +29,9 @@ pub(super) fn speaks_against_absence(message: &str, paths: &[&str]) -> bool {
     }
 
     let has = |phrases: &str| phrases.split('|').any(|phrase| words.contains(&format!(" {phrase}")));
-    // A shell says "sh: 1: NAME: not found" about a command that is not installed.
-    let lacks_command = message.lines().any(|line| line.contains("sh: ") && line.ends_with(": not found"));
+    // A shell says "sh: 1: NAME: not found" about a command that is not installed. A script may say the same about the file.
+    let mut not_found = message.lines().filter_map(|line| line.strip_suffix(": not found"));
+    let lacks_command = not_found.any(|subject| subject.contains("sh: ") && !is_path(subject));
     lacks_command || has(FAILURES) || (has(ERRORS) && !has(ABSENCES))
 }
 
@@ -41,6 +44,7 @@ mod tests {
         for message in [
             "",
             "fetching NAME",
+            "/usr/local/bin/fetch.sh: /a/NAME: not found",
             "cp: cannot stat '/mnt/denied/NAME': No such file or directory",
             "Warning: Permanently added 'host' to the list of known hosts.\nscp: /a/NAME: No such file or directory",
             "cat: /a/NAME.gz: No such file or directory\ngzip: stdin: unexpected end of file",
@@ -54,6 +58,7 @@ mod tests {
             "cp: error reading '/a/NAME': Input/output error",
             "cp: cannot stat '/a/NAME': Stale file handle",
             "cp: cannot stat '/a/NAME': Structure needs cleaning",
+            "cat: /a/NAME: Required key not available",
             "cp: cannot create regular file '/data/fetched': No such file or directory",
             "cp: -r not specified; omitting directory '/a/NAME'",
             "ssh: connect to host h port 22: Connection refused\nlost connection",
