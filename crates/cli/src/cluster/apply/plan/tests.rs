@@ -131,11 +131,12 @@ fn a_file_takes_away_what_files_have_given_and_leaves_what_an_operator_has_added
 fn access_control_is_not_turned_on_beside_access_that_the_file_does_not_name() {
     const WANTED: &str = "access.enabled = true\nusers.root.roles = ['admin']";
     const TRUST: &str = "access.host_rules = ['host all,+admin all trust']";
+    const ADMIN: &str = "users.app.roles = ['admin']";
     // Each is added by a file of another owner, because anybody could have applied that too.
     for (added, rest, unnamed, remedy) in [
         ("users.eve.roles = ['admin']", "", "user eve", "access.remove_users = ['eve']"),
-        ("users.eve.roles = ['admin']", "", "user eve", "users.eve = {}"),
-        ("users.app.roles = ['admin']", "users.app.roles = []", "the role admin of user app", "users.app = {}"),
+        (ADMIN, "users.app.roles = []", "the role admin of user app", ADMIN),
+        (ADMIN, "users.app.password_file = 'p'", "the role admin of user app", ADMIN),
         (
             "roles.r.grants = [{ key = 'k', read = true }]",
             "roles.r.grants = []",
@@ -154,6 +155,9 @@ fn access_control_is_not_turned_on_beside_access_that_the_file_does_not_name() {
     let open = applied(&new_cluster(), "[users.root]");
     let error = plan(&File::parse(WANTED).unwrap(), &found(&open)).unwrap_err().to_string();
     assert!(error.contains(": the password of user root;"), "{error}");
+
+    let as_it_is = File::parse("access.enabled = true\n[users.root]").unwrap();
+    plan(&as_it_is, &found(&applied(&new_cluster(), "users.root.roles = ['admin']"))).unwrap();
 }
 
 #[test]

@@ -9,8 +9,7 @@ use super::access::{grants, without};
 use super::{File, to_wire};
 use crate::security::access::role;
 
-/// Lists that access for a message; `None` if there is none. A user without `roles`, and a role without `grants`, are accepted
-/// as they are.
+/// Lists that access for a message; `None` if there is none. An empty table accepts a user or a role as it is.
 pub fn unnamed_access(file: &File, access: &Access) -> Option<String> {
     let mut found = Vec::new();
     for (name, user) in &access.users {
@@ -18,8 +17,11 @@ pub fn unnamed_access(file: &File, access: &Access) -> Option<String> {
             found.push(format!("user {name}"));
             continue;
         };
-        let Some(roles) = &wanted.roles else { continue };
-        found.extend(user.roles.difference(roles).map(|role| format!("the role {role} of user {name}")));
+        if wanted.roles.is_none() && wanted.password.is_none() {
+            continue;
+        }
+        let roles = wanted.roles.clone().unwrap_or_default();
+        found.extend(user.roles.difference(&roles).map(|role| format!("the role {role} of user {name}")));
         if user.password.is_some() && wanted.password.is_none() {
             found.push(format!("the password of user {name}"));
         }
