@@ -140,6 +140,10 @@ pub enum ConfigError {
     Tls(#[from] understudy_net::tls::TlsError),
     #[error(transparent)]
     Unprotected(#[from] Unprotected),
+    #[error("{0}")]
+    DataDir(String),
+    #[error("{first} and {second} are both {address}; give each its own port")]
+    SamePort { first: &'static str, second: &'static str, address: String },
     #[error("cannot read the configuration file {}: {why}", .path.display())]
     File { path: PathBuf, why: String },
     #[error("the server's user {user} cannot {verb} {what}; change its owner or mode, or that of a directory above it")]

@@ -13,7 +13,7 @@ use understudy_backup::seed::SeedError;
 use understudy_types::data_dir::IDENTITY;
 use understudy_types::text::{KEEP_OLD_DIRECTORY, with_causes};
 use understudy_types::{FileError, NodeId, NodeName, SegmentSize, SystemId};
-use understudy_wal::files::Files;
+use understudy_wal::files::{Files, ReadOnlyFiles};
 use understudy_wal::small_file::{self, FileState};
 
 /// The version of the data directory's layout. Directories with another version are refused.
@@ -102,6 +102,12 @@ pub fn random_u64() -> Result<u64, DataDirError> {
     }
 }
 
+/// Fails if `dir` is known to belong to another node than `name`. Changes nothing, so the node may be running.
+pub fn check_owner(dir: &Path, name: &NodeName) -> Result<(), DataDirError> {
+    let Ok(Some(identity)) = Identity::read(&ReadOnlyFiles, dir) else { return Ok(()) };
+    identity.check(dir, name).map(drop)
+}
+
 fn architecture() -> String {
     let order = if cfg!(target_endian = "little") { "little" } else { "big" };
     format!("{}/{order}", std::env::consts::ARCH)
@@ -152,5 +158,23 @@ impl Identity {
             return Err(DataDirError::Architecture { path, found: self.architecture, here: architecture() });
         }
         Ok(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_wal::RealFiles;
+
+    use super::*;
+
+    #[test]
+    fn only_the_directory_of_another_node_has_the_wrong_owner() {
+        let dir = tempfile::tempdir().unwrap();
+        let [a, b] = ["a", "b"].map(|name| name.parse::<NodeName>().unwrap());
+        check_owner(dir.path(), &b).unwrap();
+
+        Identity::new(&a, SegmentSize::default()).unwrap().write(&RealFiles, dir.path()).unwrap();
+        check_owner(dir.path(), &a).unwrap();
+        assert!(matches!(check_owner(dir.path(), &b), Err(DataDirError::OtherNode { .. })));
     }
 }

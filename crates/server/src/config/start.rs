@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use understudy_backup::new_cluster;
+use understudy_member::directory::identity::check_owner;
 use understudy_raft::peek_state;
 use understudy_rules::access::Access;
 
 use super::load::{assumed, check_values, merge_sources, parse};
-use super::{CheckedConfig, ConfigError, ServerConfig, Sources};
+use super::{CheckedConfig, ConfigError, Origin, ServerConfig, Sources};
 
 /// Checks a file together with the `environment` and the data directory, and changes nothing. The name and the data directory may
 /// be missing, because they often come from flags. Blocks on IO.
@@ -28,6 +29,7 @@ pub fn check_start(path: &Path, environment: BTreeMap<String, String>) -> Checke
         given.entry(name.to_owned()).or_insert_with(|| assumed(text.to_owned()));
     }
     if let Some(config) = parse(sources, given, &mut checked.errors) {
+        checked.errors.extend([config.check_ports(), config.check_data_dir()].into_iter().filter_map(Result::err));
         match config.check_protection() {
             Ok(warning) => checked.warnings.extend(warning),
             Err(error) => checked.errors.push(error),
@@ -37,6 +39,33 @@ pub fn check_start(path: &Path, environment: BTreeMap<String, String>) -> Checke
 }
 
 impl ServerConfig {
+    fn is_given(&self, name: &str) -> bool {
+        *self.origin_of(name) != Origin::Default
+    }
+
+    fn check_ports(&self) -> Result<(), ConfigError> {
+        let mut taken = BTreeMap::new();
+        for (second, address) in [
+            ("listen", Some(&self.listen)),
+            ("peer_listen", Some(&self.peer_listen)),
+            ("http_listen", self.http_listen.as_ref()),
+            ("etcd_listen", self.etcd_listen.as_ref()),
+        ] {
+            let Some(address) = address.map(ToString::to_string).filter(|it| !it.ends_with(":0")) else { continue };
+            if let Some(first) = taken.insert(address.clone(), second) {
+                return Err(ConfigError::SamePort { first, second, address });
+            }
+        }
+        Ok(())
+    }
+
+    fn check_data_dir(&self) -> Result<(), ConfigError> {
+        if !self.is_given("name") {
+            return Ok(());
+        }
+        check_owner(&self.data_dir, &self.name).map_err(|error| ConfigError::DataDir(error.to_string()))
+    }
+
     /// Returns a warning if the start depends on users that are not known here.
     fn check_protection(&self) -> Result<Option<String>, ConfigError> {
         self.check_initial_admin()?;
@@ -60,7 +89,9 @@ impl ServerConfig {
         }
 
         let Err(unprotected) = exposure.check(&Access::default(), has_peers) else { return Ok(None) };
-        let creates_cluster = is_new && !self.initial_cluster.is_empty() && self.restore_from.is_none();
+        // With `auto_join`, a node that is not listed only joins.
+        let is_founder = self.initial_cluster.iter().any(|(name, _)| *name == self.name || !self.is_given("name"));
+        let creates_cluster = is_new && is_founder && self.restore_from.is_none();
         let with_users = Access { enabled: true, ..Access::default() };
         if creates_cluster || exposure.check(&with_users, has_peers).is_err() {
             return Err(unprotected.into());
@@ -103,6 +134,7 @@ mod tests {
             (&[CREATES, ADMIN, "initial_admin_password_file = 'PASSWORD.missing'"], "password.missing"),
             (&[CREATES, ADMIN], "initial_admin_password_file is missing"),
             (&[CREATES, "tls_mode = 'require'"], "tls_cert is missing"),
+            (&[CREATES, "http_listen = '127.0.0.1:7400'"], "listen and http_listen are both"),
         ] {
             let errors = check(lines, &[]).errors;
             assert!(matches!(&errors[..], [error] if error.to_string().contains(hint)), "{lines:?}: {errors:?}");
@@ -119,8 +151,11 @@ mod tests {
 
     #[test]
     fn a_start_that_depends_on_unknown_users_gets_a_warning() {
-        let checked = check(&["standby_of = '/mnt/backups'", EXPOSED], &[]);
-        assert_eq!(checked.errors, []);
-        assert!(checked.warnings.concat().contains("allow_open"), "{checked:?}");
+        let unlisted = "name = 'b'\npeer_advertise = 'b:2'\nauto_join = true\nallow_open_peer_port = true";
+        for lines in [&["standby_of = '/mnt/backups'", EXPOSED][..], &[CREATES, EXPOSED, unlisted]] {
+            let checked = check(lines, &[]);
+            assert_eq!(checked.errors, []);
+            assert!(checked.warnings.concat().contains("allow_open"), "{checked:?}");
+        }
     }
 }
