@@ -191,7 +191,9 @@ impl Ledger {
             // It would have no room even if all other clients took their answers. It may be waiting for one of its answers before it
             // reads the others.
             let blocks_itself = holder.has_waiters() && slow_bytes + holder.bytes >= self.bytes_max;
-            if blocks_itself && is_for_scans {
+            // If other slow clients help to fill the class, their disconnection comes first.
+            let may_get_room = slow_bytes >= self.bytes_max && holder.bytes < self.bytes_max / 2;
+            if blocks_itself && is_for_scans && !may_get_room {
                 holder.refuse_waiters();
             }
 

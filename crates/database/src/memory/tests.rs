@@ -122,6 +122,22 @@ async fn a_scan_that_waits_for_the_paused_scans_of_its_connection_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_scan_is_not_refused_if_the_disconnection_of_another_client_makes_room() {
+    let pool = AnswerPool::new(LIMIT);
+    let clients = [(1, LIMIT / 8), (2, LIMIT / 2), (3, LIMIT / 2)].map(|(port, bytes)| {
+        let client = Arc::new(Client::default());
+        let account = pool.account(Some(([127, 0, 0, 1], port).into()), Some(client.clone()));
+        let page = MemoryReservation::new(account, None).for_pages();
+        assert!(page.try_fit(bytes));
+        *client.unsent.lock() = Some(page.take().unwrap().send(vec![0; bytes].into()));
+        client
+    });
+
+    reservation(&pool, 1).for_pages().wait_for(LIMIT / 8).await.unwrap();
+    assert_eq!(clients.map(|client| client.is_closed()), [false, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_wait_that_ends_early_leaves_nothing_behind() {
     let pool = AnswerPool::new(LIMIT);
     let [holder, cancelled] = [1, 2].map(|port| reservation(&pool, port));
