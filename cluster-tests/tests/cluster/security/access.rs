@@ -58,7 +58,7 @@ const PATHS: [(&str, &str); 15] = [
 ];
 
 /// The calls of the console, with their bodies. In base64, `YQ==` is `a`, `YTE=` is `a1` and `eg==` is `z`.
-const CONSOLE_CALLS: [(&str, &str, &str); 21] = [
+const CONSOLE_CALLS: [(&str, &str, &str); 22] = [
     ("/console/api/login", ANYBODY, r#"{"user": "app", "password": "password of app"}"#),
     ("/console/api/overview", USER, "{}"),
     ("/console/api/history", USER, "{}"),
@@ -73,7 +73,8 @@ const CONSOLE_CALLS: [(&str, &str, &str); 21] = [
     ("/console/api/disks", MONITOR, "{}"),
     ("/console/api/activity", MONITOR, "{}"),
     ("/console/api/changes", USER, "{}"),
-    ("/console/api/keys", READER, "{}"),
+    ("/console/api/keys", APP_READER, "{}"),
+    ("/console/api/keys", READER, r#"{"prefix": "eg=="}"#),
     ("/console/api/keys", APP_READER, r#"{"prefix": "YQ=="}"#),
     ("/console/api/values", READER, r#"{"keys": ["YTE=", "eg=="], "bytes_max": 1}"#),
     ("/console/api/values", APP_READER, r#"{"keys": ["YTE="], "bytes_max": 1}"#),
