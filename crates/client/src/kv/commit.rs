@@ -37,7 +37,11 @@ impl Default for Commit {
 impl Commit {
     /// An empty commit with a new request id.
     pub fn new() -> Self {
-        Self { operations: Vec::new(), preconditions: Vec::new(), delivery: Delivery::new() }
+        Self::with_delivery(Delivery::new())
+    }
+
+    pub(crate) fn with_delivery(delivery: Delivery) -> Self {
+        Self { operations: Vec::new(), preconditions: Vec::new(), delivery }
     }
 
     /// Sets `key` to `value`. Operations are applied in the order in which they were added.

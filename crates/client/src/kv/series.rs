@@ -34,9 +34,7 @@ impl Series {
 
     /// An empty commit.
     pub fn commit(&self) -> Commit {
-        let mut commit = Commit::new();
-        commit.delivery.request_id = self.next_id();
-        commit
+        Commit::with_delivery(Delivery::with_id(self.next_id()))
     }
 
     /// An empty transaction.

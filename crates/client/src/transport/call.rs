@@ -34,7 +34,12 @@ impl Delivery {
     pub(crate) fn new() -> Self {
         let mut id = random_bytes::<16>();
         id[..6].copy_from_slice(&unix_ms().to_be_bytes()[2..]);
-        Self { request_id: RequestId::new(id), is_repeated: false, level: None, deadline: None }
+        Self::with_id(RequestId::new(id))
+    }
+
+    /// For the first attempt with this id.
+    pub(crate) fn with_id(request_id: RequestId) -> Self {
+        Self { request_id, is_repeated: false, level: None, deadline: None }
     }
 
     pub(crate) fn repeat(&mut self, request_id: RequestId) {
