@@ -8,6 +8,7 @@
 //! | `json`, `csv`, `deb822` | parse the text into records, and check dumps | reader thread |
 //! | `encoding` | decodes binary keys and values | reader thread |
 //! | `source` | reads the files and groups records into batches | reader thread |
+//! | `key_hash` | hashes each key once, for `pump` and `account` | reader thread |
 //! | `pump` | sends the commits, limited in number and bytes | main task |
 //! | `write` | turns a batch into commits or a transaction | a task for each batch |
 //! | `pace` | adapts the bytes in flight | both |
@@ -26,6 +27,7 @@ mod encoding;
 mod foreign;
 mod input;
 mod json;
+mod key_hash;
 mod lines;
 mod pace;
 mod parser;

@@ -1,7 +1,5 @@
 //! Counts the results of all records of a load.
 
-use std::collections::HashSet;
-use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -9,6 +7,7 @@ use understudy_types::Position;
 
 use crate::data::kv::outcome::span_text;
 use crate::data::load::LoadError;
+use crate::data::load::key_hash::{KeyHash, KeySet};
 use crate::data::undo::advice::UndoAdvice;
 use crate::output::JsonPosition;
 
@@ -42,29 +41,18 @@ pub struct LoadSummary {
     pub elapsed: Duration,
     /// The first and the last acknowledged commit.
     span: Option<(Position, Position)>,
-    keys: Keys,
+    keys: KeySet,
     /// What all written keys begin with. A user with grants for some keys needs it for an undo.
     prefix: Option<Vec<u8>>,
     pub advice: Option<UndoAdvice>,
 }
 
-/// The keys so far, as keyed 128-bit hashes. With 2^22 keys, the probability of a collision is below 2^-84.
-#[derive(Debug, Default)]
-struct Keys {
-    seen: HashSet<(u64, u64)>,
-    hashers: (RandomState, RandomState),
-}
-
 impl LoadSummary {
     /// Counts a record that was read.
-    pub fn note_key(&mut self, key: &[u8]) {
+    pub fn note_key(&mut self, key: KeyHash) {
         self.read += 1;
-        let hash = (self.keys.hashers.0.hash_one(key), self.keys.hashers.1.hash_one(key));
-        if self.keys.seen.contains(&hash) {
-            self.duplicates += 1;
-        } else if !self.is_lower_bound() {
-            self.keys.seen.insert(hash);
-        }
+        let is_new = if self.is_lower_bound() { !self.keys.contains(&key) } else { self.keys.insert(key) };
+        self.duplicates += u64::from(!is_new);
     }
 
     /// For a record that is written, or may be.
@@ -82,7 +70,7 @@ impl LoadSummary {
 
     /// Whether there may be more duplicates than counted.
     fn is_lower_bound(&self) -> bool {
-        self.keys.seen.len() >= KEYS_MAX
+        self.keys.len() >= KEYS_MAX
     }
 
     /// Ends the count. Panics if a record was counted twice or not at all.
@@ -178,7 +166,7 @@ mod tests {
     fn the_summary_is_printed_as_a_table_or_json() {
         let mut account = LoadSummary::default();
         for key in ["a", "b", "a", "c"] {
-            account.note_key(key.as_bytes());
+            account.note_key(KeyHash::of(key.as_bytes()));
         }
         (account.acknowledged, account.already_done) = (2, 1);
         for lsn in [0x20, 0x10] {
@@ -211,7 +199,7 @@ committed from 0/00000010@1 to 0/00000020@1
     #[should_panic(expected = "every record is in one class")]
     fn a_record_that_was_not_counted_is_detected() {
         let mut account = LoadSummary::default();
-        account.note_key(b"a");
+        account.note_key(KeyHash::of(b"a"));
         account.close(Duration::ZERO);
     }
 }

@@ -7,6 +7,7 @@ pub mod title;
 use std::time::Duration;
 
 use csv::StringRecord;
+use memchr::memchr;
 use understudy_types::text::shown;
 
 use crate::data::dump::format::{Record, parse_ttl};
@@ -70,9 +71,9 @@ fn is_base64_column(title: &str, name: &str) -> Option<bool> {
     if !start.eq_ignore_ascii_case(name) {
         return None;
     }
-    match &*rest.to_ascii_lowercase() {
-        "" => Some(false),
-        "_base64" | " base64" | "-base64" => Some(true),
+    match rest.as_bytes() {
+        [] => Some(false),
+        [b'_' | b' ' | b'-', word @ ..] if word.eq_ignore_ascii_case(b"base64") => Some(true),
         _ => None,
     }
 }
@@ -131,8 +132,8 @@ impl Csv {
         let style = if is_named && dialect.style == Style::Unknown { Style::Quoted } else { dialect.style };
         let mut rows = Rows::new(Dialect { style, ..dialect });
         let line = input.line();
-        let header = rows.next(input)?.map(|row| row.cells).unwrap_or_default();
-        Ok(Self { rows, columns: Columns::new(input, &header, line)?, has_header: true, is_named })
+        rows.advance(input)?;
+        Ok(Self { columns: Columns::new(input, &rows.row.cells, line)?, rows, has_header: true, is_named })
     }
 
     /// A table of psql with the key and the value as its only columns.
@@ -168,7 +169,8 @@ impl Csv {
     }
 
     fn next_record(&mut self, input: &mut Input) -> Result<Option<ParsedRecord>, LoadError> {
-        while let Some(Row { line, cells, nulls, begins_file }) = self.rows.next(input)? {
+        while self.rows.advance(input)? {
+            let Row { line, ref cells, ref nulls, begins_file } = self.rows.row;
             if !self.has_header && cells.len() != self.columns.cells {
                 let what = "without a header that names key and value, a row needs exactly two cells and the default separator";
                 return Err(input.malformed(line, what));
@@ -186,7 +188,7 @@ impl Csv {
                 |name: &&str| cells.iter().filter(|cell| is_base64_column(cell, name).is_some()).count() == 1;
             if ["key", "value"].iter().all(names_one) {
                 if begins_file {
-                    self.columns = Columns::new(input, &cells, line)?;
+                    self.columns = Columns::new(input, cells, line)?;
                     continue;
                 }
                 let what = "this row looks like a header; if files were joined, load them one by one";
@@ -206,15 +208,15 @@ impl Csv {
                 input.check_allowed(Risk::EmptyValues, what).map_err(|what| input.malformed(line, what))?;
             }
 
-            let (key, value) = self.columns.record(&cells).map_err(|what| input.malformed(line, what))?;
+            let (key, value) = self.columns.record(cells).map_err(|what| input.malformed(line, what))?;
             if !self.columns.key.is_base64 && key.trim_ascii() != key {
                 input.warn(line, "keys that begin or end with a space are loaded with it");
             }
             if cells.get(0).is_some_and(|cell| cell.starts_with('#')) {
                 input.warn(line, "rows below the header that begin with # are loaded as records");
             }
-            let ttl = self.columns.ttl(&cells).map_err(|what| input.malformed(line, what))?;
-            return Ok(Some(ParsedRecord { key, value: value.into(), ttl, line }));
+            let ttl = self.columns.ttl(cells).map_err(|what| input.malformed(line, what))?;
+            return Ok(Some(ParsedRecord { key, value, ttl, line }));
         }
         Ok(None)
     }
@@ -253,7 +255,7 @@ impl Columns {
         if count <= self.key.index.max(self.value.index) {
             return Err(format!("the row has only {count} of {width} cells; is the separator that of the header?"));
         }
-        if cells.as_slice().contains('\0') {
+        if memchr(0, cells.as_slice().as_bytes()).is_some() {
             return Err("the row has zero bytes, so the file may be damaged; give binary data in base64".to_owned());
         }
         let ((key, key_base64), (value, value_base64)) = (self.key.cell(cells), self.value.cell(cells));

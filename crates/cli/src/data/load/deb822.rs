@@ -10,7 +10,6 @@
 //! Each stanza becomes a record. Its key is `pkg/<Package>/<Version>/<Architecture>`, with `-` for a missing version or
 //! architecture (dpkg has such stanzas for packages that are not installed). Its value is the text of the stanza.
 
-use bytes::Bytes;
 use understudy_types::limits::VALUE_BYTES_MAX;
 
 use crate::data::load::LoadError;
@@ -113,7 +112,7 @@ impl Stanza {
         };
         let or_dash = |field: Option<Vec<u8>>| field.unwrap_or_else(|| b"-".to_vec());
         let key = [b"pkg".to_vec(), package, or_dash(version), or_dash(architecture)].join(&b'/');
-        Ok(ParsedRecord { key, value: Bytes::from(self.text), ttl: None, line: self.line })
+        Ok(ParsedRecord { key, value: self.text, ttl: None, line: self.line })
     }
 }
 

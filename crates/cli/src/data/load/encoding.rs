@@ -4,6 +4,7 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::{Args, ValueEnum};
+use memchr::memchr;
 
 use crate::data::load::input::Input;
 use crate::data::load::source::ParsedRecord;
@@ -44,7 +45,7 @@ impl Encodings {
             record.key = encoding.decode("key", &record.key)?;
         }
         if let Some(encoding) = remaining(self.value_encoding, decoded.value) {
-            record.value = encoding.decode("value", &record.value)?.into();
+            record.value = encoding.decode("value", &record.value)?;
         }
         Ok(())
     }
@@ -132,7 +133,7 @@ fn looks_like_bytea(text: &[u8]) -> bool {
         return digits.iter().all(u8::is_ascii_hexdigit);
     }
     let is_octal = |part: &[u8]| part[0] == b'\\' && byte_of(&part[1..], 8).is_some();
-    text.contains(&b'\\') && text.windows(4).any(is_octal) && bytea(text).is_some()
+    memchr(b'\\', text).is_some() && text.windows(4).any(is_octal) && bytea(text).is_some()
 }
 
 /// Many words are valid base64, and tokens and hashes are meant to stay encoded. So this needs padding, and text as the result.

@@ -40,6 +40,10 @@ pub fn is_line_end(byte: u8) -> bool {
     matches!(byte, b'\n' | b'\r')
 }
 
+pub fn find_line_end(bytes: &[u8]) -> Option<usize> {
+    memchr::memchr2(b'\n', b'\r', bytes)
+}
+
 impl Input {
     /// `file` is the name of the input in messages.
     pub fn open(raw: Box<dyn Read>, file: Arc<str>) -> Result<Self, LoadError> {
@@ -123,7 +127,7 @@ impl Input {
     /// Drops `count` bytes that were looked at.
     pub fn consume(&mut self, count: usize) {
         let mut bytes = &self.buffer[self.start..self.end][..count];
-        while let Some(at) = memchr::memchr2(b'\n', b'\r', bytes) {
+        while let Some(at) = find_line_end(bytes) {
             let ends_crlf = at == 0 && self.after_cr && bytes[at] == b'\n';
             self.line += u64::from(!ends_crlf);
             self.column = 1;
@@ -135,23 +139,25 @@ impl Input {
         self.start += count;
     }
 
-    /// Appends the next byte, which was looked at, to `text`.
+    /// Appends the next byte, which was looked at and is no line end, to `text`.
     pub fn take(&mut self, text: &mut Vec<u8>) {
         text.push(self.buffer[self.start]);
-        self.consume(1);
+        self.start += 1;
+        self.column += 1;
+        self.after_cr = false;
     }
 
-    /// Appends the bytes before the first `stop` to `text`, the text of the record that begins in `line`. Returns that
-    /// byte without consuming it; `None` at the end.
+    /// Appends the bytes before the first one that `find_stop` finds to `text`, the text of the record that begins in `line`.
+    /// Returns that byte without consuming it; `None` at the end.
     pub fn take_until(
         &mut self,
-        stop: impl Fn(u8) -> bool,
+        find_stop: impl Fn(&[u8]) -> Option<usize>,
         text: &mut Vec<u8>,
         line: u64,
     ) -> Result<Option<u8>, LoadError> {
         loop {
             let ahead = self.ahead(1)?;
-            let count = ahead.iter().position(|byte| stop(*byte)).unwrap_or(ahead.len());
+            let count = find_stop(ahead).unwrap_or(ahead.len());
             let next = ahead.get(count).copied();
             if text.len() + count > RECORD_BYTES_MAX {
                 let what = format!(
@@ -199,9 +205,9 @@ impl Input {
     }
 
     /// Checks the encoding of `text`, which begins in `line`.
-    pub fn utf8(&self, text: Vec<u8>, line: u64) -> Result<String, LoadError> {
-        String::from_utf8(text).map_err(|error| {
-            let (before, rest) = error.as_bytes().split_at(error.utf8_error().valid_up_to());
+    pub fn utf8<'a>(&self, text: &'a [u8], line: u64) -> Result<&'a str, LoadError> {
+        std::str::from_utf8(text).map_err(|error| {
+            let (before, rest) = text.split_at(error.valid_up_to());
             let what = format!(
                 "the text is not UTF-8 (byte 0x{:02X}); if it is Latin-1 or Windows-1252, convert the file with \
                  `iconv -f cp1252 -t utf-8`",

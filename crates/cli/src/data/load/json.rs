@@ -161,7 +161,7 @@ impl Json {
                 }
             };
             if let Some(((key, value), ttl)) = fields {
-                return Ok(Some(ParsedRecord { key, value: value.into(), ttl, line: self.place.line }));
+                return Ok(Some(ParsedRecord { key, value, ttl, line: self.place.line }));
             }
         }
     }

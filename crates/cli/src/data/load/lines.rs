@@ -1,7 +1,9 @@
 //! Reads an input as numbered lines.
 
+use memchr::memchr;
+
 use crate::data::load::LoadError;
-use crate::data::load::input::{Input, is_line_end};
+use crate::data::load::input::{Input, find_line_end, is_line_end};
 
 /// A file without a line feed in so many bytes may have carriage returns as its line ends.
 const FIRST_LINE_BYTES_MAX: usize = 64 << 10;
@@ -40,7 +42,8 @@ impl Lines {
     /// The next line; `None` at the end.
     pub fn next(self, input: &mut Input) -> Result<Option<Line>, LoadError> {
         let (number, mut text) = (input.line(), Vec::new());
-        match input.take_until(|byte| self.ends_at(byte), &mut text, number)? {
+        let find_end = |bytes: &[u8]| if self.cr_ends_lines { find_line_end(bytes) } else { memchr(b'\n', bytes) };
+        match input.take_until(find_end, &mut text, number)? {
             None if text.is_empty() => return Ok(None),
             None => {}
             Some(end) => {

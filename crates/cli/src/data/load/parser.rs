@@ -3,7 +3,7 @@
 use super::args::Format;
 use crate::data::load::csv::{self, Csv, Style};
 use crate::data::load::encoding::{Base64Parts, Encodings};
-use crate::data::load::input::{Input, RECORD_BYTES_MAX, is_line_end};
+use crate::data::load::input::{Input, RECORD_BYTES_MAX, find_line_end, is_line_end};
 use crate::data::load::json::Json;
 use crate::data::load::lines::Lines;
 use crate::data::load::source::ParsedRecord;
@@ -194,7 +194,7 @@ fn table(input: &mut Input, format: Format) -> Result<Option<Syntax>, LoadError>
             (None, None) if skip_title(input, &separators)? => continue,
             (None, None) => return Ok(None),
         }
-        input.take_until(is_line_end, &mut Vec::new(), input.line())?;
+        input.take_until(find_line_end, &mut Vec::new(), input.line())?;
         input.skip_while(is_line_end)?;
     }
     Ok(Some(Syntax::Empty))

@@ -8,10 +8,9 @@
 //! or at a signal. It then waits for the commits in flight. A second signal ends this wait, and the commits without an
 //! answer are counted as unknown.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
-use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use understudy_client::{Client, ClientError, Series};
@@ -20,6 +19,7 @@ use super::args::LoadArgs;
 use crate::data::load::LoadError;
 use crate::data::load::account::LoadSummary;
 use crate::data::load::acks::{Acks, unix_us};
+use crate::data::load::key_hash::KeySet;
 use crate::data::load::pace::Pace;
 use crate::data::load::progress::{LoadProgress, REDRAW_INTERVAL};
 use crate::data::load::source::{Batch, Record};
@@ -43,7 +43,7 @@ pub struct Pump {
     progress: LoadProgress,
     account: LoadSummary,
     in_flight: JoinSet<Answered>,
-    keys: HashSet<Bytes>,
+    keys: KeySet,
     bytes: usize,
     records: u64,
     /// The number of the next record of the input.
@@ -70,7 +70,7 @@ impl Pump {
             progress,
             account: LoadSummary::default(),
             in_flight: JoinSet::new(),
-            keys: HashSet::new(),
+            keys: KeySet::default(),
             bytes: 0,
             records: 0,
             next_number: 0,
@@ -118,7 +118,7 @@ impl Pump {
                 }
                 item = input.recv(), if open && waiting.is_none() => match item {
                     Some(Ok(batch)) => {
-                        batch.records.iter().for_each(|record| self.account.note_key(&record.key));
+                        batch.records.iter().for_each(|record| self.account.note_key(record.key_hash));
                         waiting = Some(batch);
                     }
                     Some(Err(error)) => self.problem = Some(error),
@@ -140,7 +140,7 @@ impl Pump {
         self.in_flight.len() < self.in_flight_max
             && fits
             && !self.sends_singles()
-            && !batch.records.iter().any(|record| self.keys.contains(&record.key))
+            && !batch.records.iter().any(|record| self.keys.contains(&record.key_hash))
     }
 
     fn sends_singles(&self) -> bool {
@@ -164,7 +164,7 @@ impl Pump {
     fn send(&mut self, first: u64, batch: Batch) {
         self.bytes += batch.bytes;
         self.records += batch.records.len() as u64;
-        self.keys.extend(batch.records.iter().map(|record| record.key.clone()));
+        self.keys.extend(batch.records.iter().map(|record| record.key_hash));
         let (client, mode) = (self.client.clone(), self.mode.clone());
         self.in_flight.spawn(async move {
             let results = mode.write(&client, &batch).await;
@@ -177,7 +177,7 @@ impl Pump {
         self.bytes -= batch.bytes;
         self.records -= batch.records.len() as u64;
         for record in &batch.records {
-            self.keys.remove(&record.key);
+            self.keys.remove(&record.key_hash);
         }
 
         // A single record also waits for its turn while an earlier one may still be refused.

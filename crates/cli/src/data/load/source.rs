@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::mpsc;
 use understudy_types::limits::{self, BATCH_COMMITS_MAX, COMMIT_BYTES_MAX, TXN_STEPS_MAX};
@@ -20,6 +20,7 @@ use super::args::{Format, LoadArgs, Risk};
 use crate::data::load::LoadError;
 use crate::data::load::encoding::Encodings;
 use crate::data::load::input::Input;
+use crate::data::load::key_hash::KeyHash;
 use crate::data::load::parser::Parser;
 
 /// A load with a limited rate sends at least this many batches a second, if it has the records.
@@ -33,6 +34,8 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 const TTL_BYTES: usize = 128;
 /// The number of batches that are read ahead.
 const BATCHES_MAX: usize = 8;
+/// Keys and values share allocations of this size.
+const ARENA_BYTES: usize = 64 << 10;
 /// After an outage, a load with a limited rate catches up on at most this much of the missed time.
 const CATCH_UP: Duration = Duration::from_millis(100);
 
@@ -40,7 +43,7 @@ const CATCH_UP: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParsedRecord {
     pub key: Vec<u8>,
-    pub value: Bytes,
+    pub value: Vec<u8>,
     pub ttl: Option<Duration>,
     pub line: u64,
 }
@@ -49,6 +52,7 @@ pub struct ParsedRecord {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     pub key: Bytes,
+    pub key_hash: KeyHash,
     pub value: Bytes,
     pub ttl: Option<Duration>,
     /// Where it begins.
@@ -215,11 +219,10 @@ impl Source {
             let parsed = parser.next();
             parser.take_warnings().for_each(warn);
             let Some(parsed) = parsed? else { break };
-            let key = [prefix.as_bytes(), &parsed.key].concat();
-            limits::check_commit(std::iter::once((&key[..], &parsed.value[..])))
-                .map_err(|error| parser.refuse(parsed.line, &error.to_string()))?;
-            let ParsedRecord { value, ttl, line, .. } = parsed;
-            out.borrow_mut().push(Record { key: key.into(), value, ttl, file: Arc::clone(&name), line })?;
+            let record = out.borrow_mut().record(&prefix, &parsed, &name);
+            limits::check_commit(std::iter::once((&record.key[..], &record.value[..])))
+                .map_err(|error| parser.refuse(record.line, &error.to_string()))?;
+            out.borrow_mut().push(record)?;
             records += 1;
         }
         if records == 0 {
@@ -273,11 +276,23 @@ struct Batcher {
     /// When the next batch may be sent.
     due: Instant,
     open: Option<Batch>,
+    arena: BytesMut,
     /// The receiver is gone, so reading can stop.
     closed: bool,
 }
 
 impl Batcher {
+    /// Copies the key and the value into the arena. An allocation for each would be freed by another thread, which is slow.
+    fn record(&mut self, prefix: &str, parsed: &ParsedRecord, file: &Arc<str>) -> Record {
+        self.arena.reserve(prefix.len() + parsed.key.len() + parsed.value.len());
+        self.arena.extend_from_slice(prefix.as_bytes());
+        self.arena.extend_from_slice(&parsed.key);
+        let key = self.arena.split().freeze();
+        self.arena.extend_from_slice(&parsed.value);
+        let value = self.arena.split().freeze();
+        Record { key_hash: KeyHash::of(&key), key, value, ttl: parsed.ttl, file: Arc::clone(file), line: parsed.line }
+    }
+
     /// Fails if a batch of the size that the user has chosen exceeds the limits of a commit. None of its records is sent then.
     fn push(&mut self, record: Record) -> Result<(), LoadError> {
         let bytes_max = if self.has_fixed_batches { COMMIT_BYTES_MAX } else { BATCH_BYTES_MAX };
@@ -343,6 +358,7 @@ pub fn batches(
             interval,
             due: Instant::now(),
             open: None,
+            arena: BytesMut::with_capacity(ARENA_BYTES),
             closed: false,
         };
         let out = Rc::new(RefCell::new(out));

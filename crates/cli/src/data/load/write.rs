@@ -136,6 +136,7 @@ mod tests {
     use std::collections::HashSet;
 
     use super::*;
+    use crate::data::load::key_hash::KeyHash;
 
     #[test]
     fn a_commit_with_an_unknown_outcome_is_repeated_with_its_request_id() {
@@ -148,8 +149,14 @@ mod tests {
 
     #[test]
     fn each_record_that_must_be_absent_has_a_request_id_of_its_own() {
-        let record =
-            |key: &str| Record { key: key.to_owned().into(), value: "".into(), ttl: None, file: "".into(), line: 1 };
+        let record = |key: &str| Record {
+            key: key.to_owned().into(),
+            key_hash: KeyHash::of(key.as_bytes()),
+            value: "".into(),
+            ttl: None,
+            file: "".into(),
+            line: 1,
+        };
         let mode = Mode { if_absent: true, ..Mode::default() };
         let commits = ["a", "b", "c"].map(|key| mode.commit(Part { records: &[record(key)], id: None }));
         let ids: HashSet<_> = commits.iter().map(Commit::id).collect();

@@ -1,6 +1,6 @@
 //! The text format of PostgreSQL's `COPY`, which looks like TSV. Quotes are ordinary characters there, and a backslash escapes.
 
-use csv::StringRecord;
+use memchr::{memchr, memchr2};
 
 use super::rows::Row;
 use crate::data::load::LoadError;
@@ -25,31 +25,28 @@ pub fn check_for_edits(row: &[u8], input: &mut Input, line: u64) -> Result<(), L
     Ok(())
 }
 
-/// Decodes the cells of one line.
-pub fn row(mut text: &[u8], separator: u8, input: &Input, line: u64) -> Result<Row, LoadError> {
-    let mut nulls = Vec::new();
-    let mut cells = StringRecord::new();
-    let mut cell = Vec::new();
-    while cells.len() < super::rows::CELLS_MAX {
+/// Decodes the cells of one line into `row`, which has none yet.
+pub fn split(mut text: &[u8], separator: u8, input: &Input, row: &mut Row) -> Result<(), LoadError> {
+    let line = row.line;
+    let mut cell = Vec::with_capacity(text.len());
+    while row.cells.len() < super::rows::CELLS_MAX {
         if cell.is_empty() && text.starts_with(NULL) && text.get(NULL.len()).is_none_or(|next| *next == separator) {
-            nulls.push(cells.len());
+            row.nulls.push(row.cells.len());
             text = &text[NULL.len()..];
         }
 
-        let Some((&byte, rest)) = text.split_first() else {
-            cells.push_field(&input.utf8(cell, line)?);
-            return Ok(Row { line, cells, nulls, begins_file: false });
-        };
-        text = rest;
-        if byte == separator {
-            cells.push_field(&input.utf8(std::mem::take(&mut cell), line)?);
-        } else if byte == b'\\' {
+        let (plain, rest) = text.split_at(memchr2(separator, b'\\', text).unwrap_or(text.len()));
+        cell.extend_from_slice(plain);
+        if let [b'\\', escape @ ..] = rest {
             let stray = || input.malformed(line, "a backslash begins no escape of psql's text format; check --format");
-            let (byte, length) = unescape(text, separator).ok_or_else(stray)?;
+            let (byte, length) = unescape(escape, separator).ok_or_else(stray)?;
             cell.push(byte);
-            text = &text[length..];
+            text = &escape[length..];
         } else {
-            cell.push(byte);
+            row.cells.push_field(input.utf8(&cell, line)?);
+            cell.clear();
+            let [_, next @ ..] = rest else { return Ok(()) };
+            text = next;
         }
     }
     Err(super::rows::too_many_cells(input, line))
@@ -75,5 +72,7 @@ fn unescape(text: &[u8], separator: u8) -> Option<(u8, usize)> {
 pub fn is_misread(row: &[u8], separator: u8) -> bool {
     let is_escape = |pair: &[u8]| pair[0] == b'\\' && unescape(&pair[1..], separator).is_some();
     let differs = |cell: &[u8]| cell.starts_with(b"\"") || cell.windows(2).any(is_escape);
-    row.split(|byte| *byte == separator).any(|cell| cell == NULL || (separator == b'\t' && differs(cell)))
+    let is_tsv = separator == b'\t';
+    let first_sign = if is_tsv { memchr2(b'\\', b'"', row) } else { memchr(b'\\', row) };
+    first_sign.is_some() && row.split(|byte| *byte == separator).any(|cell| cell == NULL || (is_tsv && differs(cell)))
 }

@@ -1,15 +1,14 @@
 //! Reads the rows of a table.
 //!
-//! The `csv` crate accepts any text: after a quote that is never closed, it returns the rest of the file as one cell. So
-//! each row is delimited and checked here, and then handed to the crate.
+//! The reader of the `csv` crate is not used, because it accepts any text: after a quote that is never closed, it returns the
+//! rest of the file as one cell.
 
-use std::collections::VecDeque;
-
-use csv::{ReaderBuilder, StringRecord};
+use csv::StringRecord;
+use memchr::{memchr, memchr_iter, memchr3};
 
 use super::psql;
 use crate::data::load::LoadError;
-use crate::data::load::input::{Input, is_line_end};
+use crate::data::load::input::{Input, find_line_end, is_line_end};
 
 /// The maximum number of cells in a row, which is that of Excel.
 pub const CELLS_MAX: usize = 16_384;
@@ -44,10 +43,7 @@ impl Style {
     }
 }
 
-/// The buffers of a row begin with this much room, so that they rarely grow.
-const USUAL_ROW_BYTES_MAX: usize = 256;
-const USUAL_CELLS_MAX: usize = 4;
-
+#[derive(Default)]
 pub struct Row {
     /// The first line of the row.
     pub line: u64,
@@ -58,77 +54,92 @@ pub struct Row {
     pub begins_file: bool,
 }
 
+/// All rows use the same buffers.
 pub struct Rows {
     pub dialect: Dialect,
-    reader: csv::Reader<VecDeque<u8>>,
+    /// The row that was read last.
+    pub row: Row,
+    /// That row as it was written, without the spaces that belong to no cell.
+    text: Vec<u8>,
+    /// Where each cell ends in `text`. A separator follows all but the last one.
+    ends: Vec<usize>,
 }
 
 impl Rows {
     pub fn new(dialect: Dialect) -> Self {
-        let mut builder = ReaderBuilder::new();
-        builder.delimiter(dialect.separator).has_headers(false).flexible(true);
-        Self { dialect, reader: builder.from_reader(VecDeque::new()) }
+        Self { dialect, row: Row::default(), text: Vec::new(), ends: Vec::new() }
     }
 
-    /// The next row that is not empty; `None` at the end.
-    pub fn next(&mut self, input: &mut Input) -> Result<Option<Row>, LoadError> {
+    /// Moves to the next row that is not empty. Returns `false` at the end.
+    pub fn advance(&mut self, input: &mut Input) -> Result<bool, LoadError> {
         while input.skip_while(is_line_end)?.is_some() {
             let Dialect { separator, style, .. } = self.dialect;
-            let begins_file = !style.is_psql() && input.skip_byte_order_mark()?;
             let line = input.line();
-            let text = self.row_text(input, line)?;
-            let is_no_row =
-                if style.is_psql() { text == psql::END } else { text.iter().all(|byte| *byte == separator) };
-            if is_no_row {
+            self.row.line = line;
+            self.row.begins_file = !style.is_psql() && input.skip_byte_order_mark()?;
+            self.row.cells.clear();
+            self.row.nulls.clear();
+            self.read_text(input, line)?;
+            let text = &self.text[..];
+            if style.is_psql() && text == psql::END {
                 continue;
             }
 
             if style.is_psql() {
-                psql::check_for_edits(&text, input, line)?;
+                psql::check_for_edits(text, input, line)?;
             }
             if style == Style::PsqlText {
-                return psql::row(&text, separator, input, line).map(Some);
+                return psql::split(text, separator, input, &mut self.row).map(|()| true);
             }
-            if style == Style::Unknown && psql::is_misread(&text, separator) {
+            if style == Style::Unknown && psql::is_misread(text, separator) {
                 let what =
                     "the backslashes or quotes of this row can be read in two ways; for CSV or TSV, give --format csv";
                 return Err(input.malformed(line, format!("{what}; {}", psql::ADVICE)));
             }
 
             let text = input.utf8(text, line)?;
-            self.reader.get_mut().extend(text.as_bytes());
-            self.reader.get_mut().push_back(b'\n');
-            let mut cells = StringRecord::with_capacity(text.len() + 1, USUAL_CELLS_MAX);
-            self.reader.read_record(&mut cells).map_err(|error| input.malformed(line, error.to_string()))?;
-            if style.is_psql() || cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
-                return Ok(Some(Row { line, cells, nulls: Vec::new(), begins_file }));
+            let mut start = 0;
+            for &end in &self.ends {
+                match &text[start..end] {
+                    cell if cell.starts_with('"') => self.row.cells.push_field(&unquoted(cell)),
+                    cell => self.row.cells.push_field(cell),
+                }
+                start = end + 1;
+            }
+            if style.is_psql() || self.row.cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
+                return Ok(true);
             }
         }
-        Ok(None)
+        Ok(false)
     }
 
-    /// Reads a row up to its line end, without the spaces that belong to no cell.
-    fn row_text(&self, input: &mut Input, line: u64) -> Result<Vec<u8>, LoadError> {
-        let Dialect { separator, is_padded, style } = self.dialect;
-        let mut text = Vec::with_capacity(USUAL_ROW_BYTES_MAX);
+    /// Reads a row up to its line end.
+    fn read_text(&mut self, input: &mut Input, line: u64) -> Result<(), LoadError> {
+        let Self { dialect: Dialect { separator, is_padded, style }, ref mut text, ref mut ends, .. } = *self;
+        text.clear();
+        ends.clear();
         if style == Style::PsqlText {
-            input.take_until(is_line_end, &mut text, line)?;
-            return Ok(text);
+            input.take_until(find_line_end, text, line)?;
+            return Ok(());
         }
 
+        let is_strict = style == Style::PsqlCsv;
+        let find_end = |bytes: &[u8]| {
+            let end = memchr3(separator, b'\n', b'\r', bytes);
+            if is_strict { memchr(b'"', &bytes[..end.unwrap_or(bytes.len())]).or(end) } else { end }
+        };
         for _ in 0..CELLS_MAX {
-            let is_strict = style == Style::PsqlCsv;
-            let ends_cell = |byte| byte == separator || is_line_end(byte) || (is_strict && byte == b'"');
-            let next = match input.skip_while(|byte| is_padded && byte == b' ')? {
-                Some(b'"') => {
-                    quoted_cell(input, &mut text, line)?;
-                    input.skip_while(|byte| !is_strict && byte == b' ')?
-                }
-                _ => input.take_until(ends_cell, &mut text, line)?,
+            let first = if is_padded { input.skip_while(|byte| byte == b' ')? } else { input.peek()? };
+            let next = if first == Some(b'"') {
+                quoted_cell(input, text, line)?;
+                input.skip_while(|byte| !is_strict && byte == b' ')?
+            } else {
+                input.take_until(find_end, text, line)?
             };
+            ends.push(text.len());
             match next {
-                Some(byte) if byte == separator => input.take(&mut text),
-                Some(b'\n' | b'\r') | None => return Ok(text),
+                Some(byte) if byte == separator => input.take(text),
+                Some(b'\n' | b'\r') | None => return Ok(()),
                 Some(b'"') if is_strict => {
                     return Err(
                         input.malformed(line, "psql writes no quote within a cell without quotes; check --format")
@@ -148,11 +159,23 @@ pub fn too_many_cells(input: &Input, line: u64) -> LoadError {
     input.malformed(line, format!("the row has more than {CELLS_MAX} cells"))
 }
 
+/// The value of a cell that [`quoted_cell`] has read. Its inner quotes come in pairs.
+fn unquoted(cell: &str) -> String {
+    let inner = &cell[1..cell.len() - 1];
+    let mut value = String::with_capacity(inner.len());
+    let mut start = 0;
+    for pair in memchr_iter(b'"', inner.as_bytes()).step_by(2) {
+        value.push_str(&inner[start..pair]);
+        start = pair + 1;
+    }
+    value + &inner[start..]
+}
+
 /// Appends a cell that begins with a quote to `text`.
 fn quoted_cell(input: &mut Input, text: &mut Vec<u8>, line: u64) -> Result<(), LoadError> {
     while input.peek()? == Some(b'"') {
         input.take(text);
-        if input.take_until(|byte| byte == b'"', text, line)?.is_none() {
+        if input.take_until(|bytes| memchr(b'"', bytes), text, line)?.is_none() {
             return Err(input.malformed(line, "a quote is never closed; the file may be incomplete"));
         }
         input.take(text);

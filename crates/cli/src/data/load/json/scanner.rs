@@ -1,13 +1,15 @@
 //! Cuts a stream of JSON into objects and their fields, so that only one record is in memory. `serde_json` checks and
 //! decodes each value; it cannot hand out the elements of an array one by one, nor the text of a number.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
+use memchr::{memchr, memchr3};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use understudy_types::text::shown;
 
 use crate::data::load::LoadError;
-use crate::data::load::input::{Input, is_line_end};
+use crate::data::load::input::Input;
 
 /// The maximum number of fields of an object.
 const FIELDS_MAX: usize = 256;
@@ -38,7 +40,7 @@ impl TextPosition {
 pub struct Object {
     /// The object as it was written.
     pub text: String,
-    fields: Vec<(String, Range<usize>)>,
+    fields: Vec<(Cow<'static, str>, Range<usize>)>,
     /// The object is not complete: the input is now behind `"kvs": [`.
     pub opens_etcd_records: bool,
 }
@@ -46,7 +48,7 @@ pub struct Object {
 impl Object {
     /// The name and the JSON text of each field.
     pub fn fields(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.fields.iter().map(|(name, value)| (name.as_str(), &self.text[value.clone()]))
+        self.fields.iter().map(|(name, value)| (&**name, &self.text[value.clone()]))
     }
 
     pub fn get(&self, wanted: &str) -> Option<&str> {
@@ -92,7 +94,11 @@ impl<'a> Scanner<'a> {
                 _ => return Err(self.expected("a name in double quotes")),
             }
             let name = self.value()?;
-            let name: String = self.parse(name)?;
+            let name = match &self.text[name.clone()] {
+                b"\"key\"" => Cow::Borrowed("key"),
+                b"\"value\"" => Cow::Borrowed("value"),
+                _ => Cow::Owned(self.parse::<String>(name)?),
+            };
             self.expect(b':', "`:`")?;
             if self.space()? == Some(b'[') && name == ETCD_RECORDS {
                 break true;
@@ -106,7 +112,7 @@ impl<'a> Scanner<'a> {
             after_value = true;
         };
         self.input.take(&mut self.text);
-        Ok(Object { text: self.input.utf8(self.text, self.place.line)?, fields, opens_etcd_records })
+        Ok(Object { text: self.input.utf8(&self.text, self.place.line)?.to_owned(), fields, opens_etcd_records })
     }
 
     /// Reads a value, and returns its place in the text.
@@ -129,7 +135,7 @@ impl<'a> Scanner<'a> {
     fn string(&mut self) -> Result<(), LoadError> {
         self.input.take(&mut self.text);
         loop {
-            match self.take_until(|byte| matches!(byte, b'"' | b'\\') || is_line_end(byte))? {
+            match self.input.take_until(find_end_or_escape, &mut self.text, self.place.line)? {
                 Some(b'"') => {
                     self.input.take(&mut self.text);
                     return Ok(());
@@ -163,13 +169,16 @@ impl<'a> Scanner<'a> {
 
     fn parse<T: DeserializeOwned>(&self, range: Range<usize>) -> Result<T, LoadError> {
         serde_json::from_slice(&self.text[range.clone()]).or_else(|error| {
-            let text = self.input.utf8(self.text.clone(), self.place.line)?;
+            let text = self.input.utf8(&self.text, self.place.line)?;
             Err(self.place.refuse(self.input, &not_json(&text[range], &error)))
         })
     }
 
     fn space(&mut self) -> Result<Option<u8>, LoadError> {
-        self.take_until(|byte| !byte.is_ascii_whitespace())
+        match self.input.peek()? {
+            Some(byte) if byte.is_ascii_whitespace() => self.take_until(|byte| !byte.is_ascii_whitespace()),
+            next => Ok(next),
+        }
     }
 
     fn expect(&mut self, byte: u8, what: &str) -> Result<(), LoadError> {
@@ -181,12 +190,18 @@ impl<'a> Scanner<'a> {
     }
 
     fn take_until(&mut self, stop: impl Fn(u8) -> bool) -> Result<Option<u8>, LoadError> {
-        self.input.take_until(stop, &mut self.text, self.place.line)
+        self.input.take_until(|bytes| bytes.iter().position(|byte| stop(*byte)), &mut self.text, self.place.line)
     }
 
     fn expected(&mut self, what: &str) -> LoadError {
         expected(self.input, self.place.line, what)
     }
+}
+
+/// Finds the first quote, backslash or line end.
+fn find_end_or_escape(bytes: &[u8]) -> Option<usize> {
+    let found = memchr3(b'"', b'\\', b'\n', bytes);
+    memchr(b'\r', &bytes[..found.unwrap_or(bytes.len())]).or(found)
 }
 
 fn is_in_scalar(byte: u8) -> bool {

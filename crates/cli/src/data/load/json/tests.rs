@@ -23,7 +23,7 @@ fn dump(pairs: &Pairs) -> Vec<u8> {
 }
 
 fn load(text: &[u8]) -> Result<Pairs, String> {
-    Ok(parse(Format::Auto, text).0?.into_iter().map(|record| (record.key, record.value.to_vec())).collect())
+    Ok(parse(Format::Auto, text).0?.into_iter().map(|record| (record.key, record.value)).collect())
 }
 
 fn some_pairs() -> impl Strategy<Value = Pairs> {

@@ -11,7 +11,7 @@ use crate::data::load::encoding::Encoding;
 fn value(format: Format, value_encoding: Option<Encoding>, text: &str) -> Result<Vec<u8>, LoadError> {
     let input = Input::open(Box::new(Cursor::new(text.to_owned())), "input".into())?;
     let mut parser = Parser::new(format, Encodings { key_encoding: None, value_encoding }, input)?;
-    Ok(parser.next()?.expect("a record").value.into())
+    Ok(parser.next()?.expect("a record").value)
 }
 
 #[test]
