@@ -48,7 +48,7 @@ pub struct Row {
     /// The first line of the row.
     pub line: u64,
     pub cells: StringRecord,
-    /// The indexes of the cells that are NULL in psql's text format. They are empty.
+    /// The indexes of the cells that psql has written for NULL. They are empty.
     pub nulls: Vec<usize>,
     /// The row follows a byte order mark, so it is the first one of a file that was appended.
     pub begins_file: bool,
@@ -100,6 +100,9 @@ impl Rows {
             let text = input.utf8(text, line)?;
             let mut start = 0;
             for &end in &self.ends {
+                if style == Style::PsqlCsv && start == end {
+                    self.row.nulls.push(self.row.cells.len());
+                }
                 match &text[start..end] {
                     cell if cell.starts_with('"') => self.row.cells.push_field(&unquoted(cell)),
                     cell => self.row.cells.push_field(cell),

@@ -142,6 +142,7 @@ fn what_may_differ_from_its_source_is_loaded_only_with_a_flag() {
         ("auto", r#"{"kvs":[{"key":"YQ=="}]} {"kvs":[{"key":"Yg==","value":"MQ=="}]}"#, "empty-values", 0),
         ("auto", r#"{"kvs":[{"key":"YQ==","value":"MQ=="}]} {"kvs":[{"key":"Yg=="}]}"#, "empty-values", 1),
         ("psql", "key\tvalue\tttl_ms\na\t1\t\\N\nb\t\\N\t5\n", "empty-values", 1),
+        ("psql-csv", "key,value,ttl_ms\na,\"\",\nb,,5\n", "empty-values", 1),
         ("auto", r#"{"kvs":[{"key":"YQ==","value":"MQ=="}],"more":true}"#, "incomplete", 1),
         ("psql", "key\tvalue\na\t10", "incomplete", 0),
         ("psql-csv", "key,value\na,1\nb,10", "incomplete", 1),
