@@ -7,6 +7,7 @@ python shop.py    # a worker, which prints the receipts
 
 import logging
 import secrets
+import time
 from collections.abc import Callable
 
 from flask import Flask, Response, abort, jsonify, request
@@ -20,7 +21,8 @@ REQUESTS_A_MINUTE = 100
 PAGE_SIZE = 10
 
 app = Flask(__name__)
-db = understudy.Client()
+# In an outage, a call must give up before gunicorn kills its worker, after 30 seconds.
+db = understudy.Client(timeout=20)
 log = logging.getLogger(__name__)
 
 
@@ -58,7 +60,7 @@ def pay(tx: understudy.Transaction, user: str, payment: str, cents: int) -> int:
 def work_off(handle: Callable[[bytes], object], attempts: int = 5, delay: float = 10) -> None:
     with db.lease(ttl=10) as lease:
         for job in db.scan(under(("job",))):
-            claim, tries = pack(("claim", job.key)), pack(("tries", job.key))
+            claim, tries = pack(("claim", job.key)), pack(("tries", job.key, job.version.lsn))
             is_same = compare.version(job.key, "==", job.version)
             take = [step.increment(tries), step.put(claim, "", lease=lease.id)]
             if not (claimed := db.txn(when=[is_same, compare.absent(claim)], then=take)):
@@ -79,9 +81,13 @@ def work_off(handle: Callable[[bytes], object], attempts: int = 5, delay: float 
 
 def work(handle: Callable[[bytes], object]) -> None:
     while True:
-        with db.watch(under(("job",)), under(("claim",))) as changes:
-            work_off(handle)
-            next(changes)
+        try:
+            with db.watch(under(("job",)), under(("claim",))) as changes:
+                work_off(handle)
+                next(changes)
+        except understudy.Error:
+            log.exception("the worker starts again")
+            time.sleep(1)
 
 
 def caller() -> str:

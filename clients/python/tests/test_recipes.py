@@ -86,6 +86,35 @@ def test_a_job_that_fails_waits_holds_up_no_other_and_is_set_aside(db, recipes):
     assert db.count(under(("failed",))) == 1
 
 
+def test_a_job_that_replaces_a_failing_one_has_its_own_attempts(db, recipes):
+    db.put(pack(("job", 1)), "bad")
+    recipes.work_off(int, attempts=1, delay=3600)
+    db.put(pack(("job", 1)), "mended")
+    db.delete(under(("claim",)))
+
+    handled = []
+    recipes.work_off(handled.append, attempts=1)
+    assert handled == [b"mended"]
+
+
+def test_a_worker_goes_on_after_it_has_lost_its_lease(db, recipes, monkeypatch):
+    def handle(job):
+        if job == b"last":
+            raise DiedError
+        leases[-1].revoke()
+
+    def lease(ttl):
+        leases.append(db.lease(ttl))
+        return leases[-1]
+
+    leases = []
+    monkeypatch.setattr(recipes.db, "lease", lease)
+    for number, job in enumerate(("first", "last")):
+        db.put(pack(("job", number)), job)
+    with pytest.raises(DiedError):
+        recipes.work(handle)
+
+
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_scan_after_a_key_stays_within_its_range(db, reverse):
     keys = sorted([b"a", b"b/1", b"b/2", b"b/3", b"c"], reverse=reverse)
