@@ -179,3 +179,23 @@ def test_a_fixture_spares_the_cluster_of_the_shell_and_ends_with_its_owner(serve
     address, directory = (tmp_path / "cluster").read_text().split(maxsplit=1)
     until(lambda: not is_listening(address))
     until(lambda: not Path(directory).exists())
+
+
+TWO_SESSION_FIXTURES = """
+import os
+
+def assert_is_named(cluster):
+    assert os.environ["UNDERSTUDY_ENDPOINTS"] == cluster.endpoints
+
+def test_server(understudy_session_server): assert_is_named(understudy_session_server)
+def test_cluster(understudy_session_cluster): assert_is_named(understudy_session_cluster)
+def test_server_again(understudy_session_server): assert_is_named(understudy_session_server)
+def test_own(understudy_server): assert_is_named(understudy_server)
+def test_cluster_again(understudy_session_cluster): assert_is_named(understudy_session_cluster)
+"""
+
+
+def test_the_environment_names_the_session_fixture_of_each_test(server, tmp_path):
+    (tmp_path / "test_shop.py").write_text(TWO_SESSION_FIXTURES)
+    ran = python("-m", "pytest", cwd=tmp_path, env={**os.environ, "UNDERSTUDY_BIN": server.binary})
+    assert ran.returncode == 0, ran.stdout
