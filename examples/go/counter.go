@@ -1,6 +1,6 @@
 // Increments a counter exactly once for each line of the input, and prints the new value.
 //
-// With protoc, protoc-gen-go and protoc-gen-go-grpc installed, run this in its directory:
+// With a current Go, which the latest gRPC needs, and protoc, protoc-gen-go and protoc-gen-go-grpc, run this in its directory:
 //
 //	protoc -I ../../proto --go_out=. --go-grpc_out=. understudy/v1/kv.proto
 //	go mod tidy
