@@ -15,7 +15,7 @@
 use std::collections::BTreeSet;
 
 use understudy_rules::access::Access;
-use understudy_types::{Feature, TimelineId};
+use understudy_types::{ClusterVersion, Feature, TimelineId};
 
 use crate::new_cluster::NewCluster;
 use crate::reading::ArchiveError;
@@ -87,7 +87,12 @@ pub(crate) enum ArchivedUsers {
 
 /// Whether the cluster of `data` has passed its users to a command, so that an archive without them is incomplete.
 pub(crate) fn are_expected(data: &NewCluster) -> bool {
-    !data.old_archive_command.is_empty() && data.version.check(Feature::ArchivedUsers).is_ok()
+    are_passed(&data.old_archive_command, data.version)
+}
+
+/// Whether a cluster with this `archive_command` and `version` passes its users to the command.
+pub(crate) fn are_passed(archive_command: &str, version: ClusterVersion) -> bool {
+    !archive_command.is_empty() && version.check(Feature::ArchivedUsers).is_ok()
 }
 
 /// Searches for later users than `known`. `latest` is the latest timeline in the archive.

@@ -334,7 +334,9 @@ async fn foresee(start: &Start, data_dir: Option<&Path>) -> Result<RestoreReport
     let last = archive.last_record(backup, archive.locate(backup.at.lsn).await?, limit.lsn).await?;
     let timeline = archive.history.timeline_at(Lsn::new(last.lsn.get().saturating_sub(1))).unwrap_or_default();
     let journal = Journal::new(&start.request, &plan, access, Stage::Restoring, &start.regained)?;
-    let cluster = journal.cluster_at(Position::new(timeline, last.lsn), last.time_us)?;
+    let mut cluster = journal.cluster_at(Position::new(timeline, last.lsn), last.time_us)?;
+    let of_lock = users::lock_if_unknown(&plan.repository, &mut cluster, false).await?;
+    plan.warnings.extend(of_lock);
     plan.warnings.extend(preview(&mut start.replacement(TargetAction::Promote), &cluster).await);
     Ok(RestoreReport::new(cluster, plan, start.paused.is_some(), &AbsentSegments::new()))
 }

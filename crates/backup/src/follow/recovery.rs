@@ -205,10 +205,23 @@ impl Recovery {
     }
 
     async fn take_users_of_command(&mut self) -> Result<(), RestoreError> {
-        let Some(command) = &self.command else { return Ok(()) };
+        let Some(command) = &self.command else { return self.lock_if_unknown().await };
         let newer = command.newer_users(&self.journal.data).await?;
         let Some(access) = newer.filter(|access| *access != self.journal.data.access) else { return Ok(()) };
         self.journal.data.access = access;
+        write_journal(&self.data_dir, &self.journal)
+    }
+
+    /// A standby without a command replays the WAL that restores have fetched. A paused restore has decided this already.
+    async fn lock_if_unknown(&mut self) -> Result<(), RestoreError> {
+        if self.is_paused() || users::is_locked(&self.journal.data.access) {
+            return Ok(());
+        }
+        let repository = self.repository()?;
+        let Some(why) = users::lock_if_unknown(&repository, &mut self.journal.data, false).await? else {
+            return Ok(());
+        };
+        tracing::warn!(why, "the data is locked");
         write_journal(&self.data_dir, &self.journal)
     }
 

@@ -4,6 +4,9 @@
 //! hashes, but not the key that signs tokens. It is sealed like a manifest.
 //!
 //! A client that may not see the hashes stores a [`placeholder`] instead, so that no restore takes older users for the newest.
+//!
+//! A restore that stores WAL without knowing its users leaves the note `access/unknown.json`. A placeholder cannot say this: its
+//! revision would be a guess, and would hide the real users if they have not changed.
 
 use serde::{Deserialize, Serialize};
 use understudy_rules::access::Access;
@@ -12,6 +15,7 @@ use super::manifest::{seal, unseal};
 use super::{Repository, RepositoryError};
 
 const FORMAT_VERSION: u32 = 1;
+const UNKNOWN_USERS: &str = "access/unknown.json";
 /// How often the copies are listed if the newest one is replaced meanwhile.
 const LISTINGS_MAX: usize = 3;
 
@@ -92,6 +96,24 @@ impl Repository {
         }
         let missing = |revision| RepositoryError::Missing { object: self.store.url_of(&self.access_path(revision)) };
         vanished.map_or(Ok(None), |revision| Err(missing(revision)))
+    }
+
+    /// Whether the repository may have WAL from a time of which it does not know the users.
+    pub(crate) async fn has_unknown_users(&self) -> Result<bool, RepositoryError> {
+        self.store.exists(&self.path(UNKNOWN_USERS)).await
+    }
+
+    /// Returns false if the note exists already.
+    pub(crate) async fn note_unknown_users(&self) -> Result<bool, RepositoryError> {
+        Ok(!self.has_unknown_users().await?
+            && self.store.create_private(&self.path(UNKNOWN_USERS), "{}\n".into()).await?)
+    }
+
+    pub(crate) async fn forget_unknown_users(&self) -> Result<(), RepositoryError> {
+        if self.has_unknown_users().await? {
+            self.store.remove(&self.path(UNKNOWN_USERS)).await?;
+        }
+        Ok(())
     }
 
     /// Stores the users unless the repository has newer ones, replaces a damaged copy or a placeholder of them, and removes

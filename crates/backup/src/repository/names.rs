@@ -50,7 +50,8 @@ fn is_object(parts: &[&str]) -> bool {
     match (folder, extension) {
         ([], "json") => stem == "conflict",
         (["alive"], "json") => stem == "note" || is_digits(stem, 20),
-        (["access" | "checks"], "json") => is_digits(stem, 20),
+        (["access"], "json") => stem == "unknown" || is_digits(stem, 20),
+        (["checks"], "json") => is_digits(stem, 20),
         (["backups"], "json") | (["checks"], "doubted") => is_backup_id(stem),
         (["checks"], "damaged") => is_digest(stem) || is_segment_file_name(stem),
         // A later release may add kinds of notes.

@@ -20,7 +20,7 @@ use super::{Request, users};
 use crate::command_users::{self, ArchivedUsers};
 use crate::reading::command::{AbsentSegments, RestoreCommand};
 use crate::reading::{ArchiveError, Index};
-use crate::repository::{Repository, history_file_name};
+use crate::repository::{BackupManifest, Repository, history_file_name};
 
 /// What the command has said so far.
 #[derive(Default)]
@@ -99,20 +99,33 @@ async fn fetch_users(
     known: &mut Option<Access>,
 ) -> Result<(), RestoreError> {
     let before = known.clone().unwrap_or_default();
+    let is_stored = request.intent != Some(Intent::Copy);
     match command_users::fetch(&asked.command, asked.index.wal().latest(), &before).await? {
         ArchivedUsers::Newer(access) => {
             // Locked users are stored as a placeholder, unless the repository knows better.
-            if request.intent != Some(Intent::Copy)
-                && (!users::is_locked(&access) || repository.access(access.revision).await?.is_none())
-            {
+            if is_stored && (!users::is_locked(&access) || repository.access(access.revision).await?.is_none()) {
                 repository.put_access(&access).await?;
             }
             *known = Some(access);
         }
         ArchivedUsers::Unchanged => *known = Some(before),
-        ArchivedUsers::Unknown(_) => {}
+        ArchivedUsers::Unknown(_) => return Ok(()),
+    }
+
+    if is_stored {
+        repository.forget_unknown_users().await?;
     }
     Ok(())
+}
+
+/// Tells later restores that the WAL which this one stores has come without its users. Returns whether that is new.
+async fn note_unknown_users(repository: &Repository, request: &Request, index: &Index) -> Result<bool, RestoreError> {
+    let has_passed =
+        |backup: &BackupManifest| command_users::are_passed(&backup.settings.archive_command, backup.cluster_version);
+    if request.intent == Some(Intent::Copy) || !index.backups.iter().any(has_passed) {
+        return Ok(false);
+    }
+    Ok(repository.note_unknown_users().await?)
 }
 
 /// Stores the timelines and the users that the restore command of `request` has now, and its WAL from `end` on, if that is given.
@@ -152,6 +165,7 @@ pub(crate) async fn fetch_wal(
     fetch_users(repository, request, &asked, &mut users).await?;
     let Asked { command, index, missing } = asked;
     let has_history = missing.is_none();
+    let has_noted = users.is_none() && note_unknown_users(repository, request, &index).await?;
 
     let (mut parts, archive) = index.needed_wal(request).await?;
     let first = parts.first().map(|part| part.start);
@@ -170,7 +184,17 @@ pub(crate) async fn fetch_wal(
             Err(error) => return Err(error.into()),
         }
     }
+
     // Otherwise a command that never works would look like an archive without WAL.
-    missing.filter(|_| found == 0 && damage.is_none()).map_or(Ok(()), Err)?;
+    if let Some(missing) = missing
+        && found == 0
+        && damage.is_none()
+    {
+        // A mistyped command must not lock later restores.
+        if has_noted {
+            repository.forget_unknown_users().await?;
+        }
+        return Err(missing.into());
+    }
     Ok((Answers { absent: command.into_absent(), has_history, users }, damage))
 }

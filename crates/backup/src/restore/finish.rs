@@ -12,7 +12,6 @@ use super::collect::{Answers, fetch_later};
 use super::journal::{Journal, Stage, remove_journal, write_journal};
 use super::plan::{Plan, plan};
 use super::{Leftovers, Phase, Request, RestoreError, RestoreProgress, TargetAction, recover, users};
-use crate::command_users;
 use crate::new_cluster::{self, NewCluster};
 use crate::replacement::{CaughtUp, Claim, DataError, LocalEvidence, PausedData};
 
@@ -99,14 +98,17 @@ impl ReplayedData<'_> {
             self.plan.warnings.push(format!("the users may have changed during the restore: {}", with_causes(&error)));
         }
         let backups = self.plan.repository.manifests().await?.readable;
-        let known = [users::newest_for(&self.plan.repository, &backups).await?, self.journal.data.access.clone()];
-        self.cluster.access = users::newest_of(known.into_iter().chain(earlier).chain(self.answers.users.clone()));
-
+        let stored = users::newest_for(&self.plan.repository, &backups).await?;
         let are_from_command = self.answers.users.is_some();
-        if self.request.restore_command.is_some() && !are_from_command && command_users::are_expected(&self.cluster) {
-            self.cluster.access = users::locked(self.cluster.access.revision.saturating_add(1));
-            let why = "the restore command finds no files *.marker, so the users are unknown; keep those files in the archive";
-            self.plan.warnings.push(why.to_owned());
+        // The revision of an earlier lock may be a guess, which must not hide the users that the command has now.
+        let earlier = [self.journal.data.access.clone()].into_iter().chain(earlier);
+        let earlier = earlier.filter(|access| !are_from_command || !users::is_locked(access));
+        self.cluster.access = users::newest_of([stored].into_iter().chain(earlier).chain(self.answers.users.clone()));
+
+        if !are_from_command {
+            let has_command = self.request.restore_command.is_some();
+            let warning = users::lock_if_unknown(&self.plan.repository, &mut self.cluster, has_command).await?;
+            self.plan.warnings.extend(warning);
         }
         let of_users = users::warnings(&self.plan.repository, &backups, &self.cluster.access, are_from_command).await?;
         self.plan.warnings.extend(of_users);

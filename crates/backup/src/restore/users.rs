@@ -1,11 +1,14 @@
 //! Which users restored data gets: the newest in the repository, whatever the target is.
 //!
 //! A manifest says whether its cluster was protected. If the repository lacks the users of that time, the data is **locked**: access
-//! control is on and there is no user, until somebody runs `understudy access regain`.
+//! control is on and there is no user, until somebody runs `understudy access regain`. So is data whose WAL has come from
+//! a restore command without the users.
 
 use understudy_rules::access::Access;
 use understudy_types::Feature;
 
+use crate::command_users;
+use crate::new_cluster::NewCluster;
 use crate::repository::{BackupManifest, Repository, RepositoryError};
 
 /// Admits nobody. It gives way to stored users of at least this revision.
@@ -15,6 +18,28 @@ pub(crate) fn locked(revision: u64) -> Access {
 
 pub fn is_locked(access: &Access) -> bool {
     access.enabled && access.users.is_empty()
+}
+
+/// Locks `data` if its users may have changed in WAL that a restore command has delivered without them, and then returns a warning.
+/// `has_lacking_command` is true if that is the command of this restore; otherwise the repository tells of earlier ones.
+pub(crate) async fn lock_if_unknown(
+    repository: &Repository,
+    data: &mut NewCluster,
+    has_lacking_command: bool,
+) -> Result<Option<String>, RepositoryError> {
+    if !command_users::are_expected(data) {
+        return Ok(None);
+    }
+    let why = if has_lacking_command {
+        "the restore command finds no files *.marker, so the users are unknown; keep those files in the archive"
+    } else if repository.has_unknown_users().await? {
+        "an earlier restore has fetched WAL without files *.marker, so the users are unknown; use a restore command that finds them"
+    } else {
+        return Ok(None);
+    };
+
+    data.access = locked(data.access.revision.saturating_add(1));
+    Ok(Some(why.to_owned()))
 }
 
 /// The users for data of the cluster of `repository`.

@@ -12,7 +12,7 @@ use understudy_backup::follow::recovery::Recovery;
 use understudy_backup::new_cluster::{self, NewCluster};
 use understudy_backup::repository::{Repository, access_text, placeholder, without_key};
 use understudy_backup::restore::users::is_locked;
-use understudy_backup::restore::{Request, RestoreError, RestoreReport, Target, TargetAction, restore};
+use understudy_backup::restore::{Request, RestoreError, RestoreReport, Target, TargetAction, dry_run, restore};
 use understudy_rules::access::{Access, Change, Secret};
 use understudy_rules::replacement::Intent;
 use understudy_types::{ClusterVersion, DurabilityLevel, Lsn};
@@ -182,6 +182,41 @@ async fn a_restore_command_delivers_the_newest_users_or_the_data_is_locked() {
     archive("00000000000000000002.users", &access_text(&access(2, &["eve"])));
     restored_by(replacement).await;
     assert_eq!(names(&restored_by(copy_of(cluster.url())).await), ["eve"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wal_that_was_fetched_without_its_users_locks_restores_until_a_command_has_them() {
+    let mut cluster = Cluster::start().await;
+    cluster.version = ClusterVersion::NEWEST;
+    cluster.commit("key", Some("value".to_owned()), None).await;
+    cluster.back_up().await;
+    cluster.make_safe().await;
+    cluster.archive().await;
+    let command = cluster.move_wal().await;
+    let parent = tempfile::tempdir().unwrap();
+    let restore_into = async |name: &str, request: &Request| {
+        let dir = parent.path().join(name);
+        restore(request, TargetAction::Pause, &dir, &watch::Sender::default()).await.map(|it| it.cluster.access)
+    };
+    let plain = copy_of(cluster.url());
+    let fetching = Request { restore_command: Some(command), intent: Some(Intent::Replace), ..plain.clone() };
+
+    let mistyped = Request { restore_command: Some("exit 1 # %f %p".to_owned()), ..fetching.clone() };
+    restore_into("mistyped", &mistyped).await.unwrap_err();
+    assert!(!cluster.stored("access/unknown.json").exists());
+
+    assert!(is_locked(&restore_into("first", &fetching).await.unwrap()));
+    assert!(is_locked(&restore_into("second", &plain).await.unwrap()));
+    assert!(is_locked(&dry_run(&plain, None).await.unwrap().cluster.access));
+    let dir = tempfile::tempdir().unwrap();
+    let mut standby = Recovery::begin_standby(&cluster.url(), None, None, dir.path()).await.unwrap();
+    standby.update_access().await.unwrap();
+    assert!(is_locked(&standby.access()));
+
+    // The users have not changed since the backup, so no later revision ends the lock.
+    fs::write(cluster.moved_wal().join("00000001.00000000000000000000.marker"), "").unwrap();
+    assert!(restore_into("third", &fetching).await.unwrap().is_unused());
+    assert!(restore_into("fourth", &plain).await.unwrap().is_unused());
 }
 
 #[tokio::test(flavor = "multi_thread")]
