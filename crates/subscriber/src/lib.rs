@@ -25,13 +25,19 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use understudy_database::Database;
-use understudy_engine::Subscription;
+use understudy_engine::{Subscription, SubscriptionState};
 use understudy_member::node::NodeHandles;
 use understudy_types::{SystemId, WatchExt};
 
 pub use self::live::{Worker, WorkerStatus, Workers};
 pub use self::supervisor::run;
 pub use self::worker_error::cause;
+
+/// The state of a subscription whose drop may have given copies a TTL, so that it must not follow its source again. It is stored
+/// as a stop, which every release can read, and so its text must never change.
+pub fn dropping_state() -> SubscriptionState {
+    SubscriptionState::Stopped("its drop has begun".to_owned())
+}
 
 /// What the workers of one node share with each other and with the operator's calls. Nothing is copied without [`run`].
 pub struct Subscriber {

@@ -9,6 +9,7 @@ use understudy_store::{KeyRange, KeySet};
 use understudy_types::{ReplicationName, SystemId, command_for};
 use understudy_wal::{KeyMeta, Stamp};
 
+use crate::dropping_state;
 use crate::live::{WorkerStatus, is_copied, later};
 
 const RESTORED: &str = "it belongs to the cluster from whose data this one was restored, and a new copy also brings back \
@@ -16,6 +17,11 @@ const RESTORED: &str = "it belongs to the cluster from whose data this one was r
 
 /// Why a subscription has stopped, and what to do; `None` if it has not stopped.
 pub fn stop_reason(cluster: SystemId, name: &ReplicationName, state: &State) -> Option<String> {
+    if *state == dropping_state() {
+        let drop = command_for(cluster, format!("subscription drop {name}"));
+        return Some(format!("its drop has begun; if that was interrupted, run `{drop}`"));
+    }
+
     let cause = match state {
         State::Enabled | State::Paused => return None,
         State::Stopped(stored) => without_unsafe_advice(stored),
@@ -44,6 +50,8 @@ pub fn subscription(
         (State::Enabled, None) if is_copied(&progress.cursor) => (v1::SubscriptionState::Streaming, ""),
         (State::Enabled, None) => (v1::SubscriptionState::Copying, ""),
         (State::Paused, _) => (v1::SubscriptionState::Paused, ""),
+        // A drop in progress is no failure.
+        (state, _) if *state == dropping_state() => (v1::SubscriptionState::Paused, ""),
         (State::Stopped(_) | State::Restored, _) => (v1::SubscriptionState::Stopped, ""),
     };
     let applied = later(live.applied, progress.cursor.position);

@@ -17,7 +17,7 @@ use understudy_engine::{Catalog, CommitReceipt, Connection, Subscription, Subscr
 use understudy_member::directory::identity::random_u64;
 use understudy_rules::access::{Caller, Need};
 use understudy_store::{KeyRange, KeySet};
-use understudy_subscriber::{Subscriber, cause, source, wire};
+use understudy_subscriber::{Subscriber, cause, dropping_state, source, wire};
 use understudy_types::{Position, ReplicationName, RequestId, SubscriptionId, SystemId, WatchExt};
 
 use super::{Subscriptions, parse_name};
@@ -49,6 +49,14 @@ impl Change {
     /// The reason of the source's error is not passed on: the caller would take it for an answer of this cluster.
     fn refused(&self, done: &str, why: &str) -> RpcError {
         RpcError::new(Reason::Refused, format!("subscription {} is not {done}: {why}", self.name))
+    }
+
+    /// Some copies may have expired already, and their tombstones would win over the keys that the source still has.
+    fn check_not_dropping(&self, done: &str, subscription: &Subscription) -> Result<(), RpcError> {
+        if subscription.state == dropping_state() {
+            return Err(self.refused(done, "its drop has begun; repeat `subscription drop`, and then create it again"));
+        }
+        Ok(())
     }
 
     /// The system id and the slots of the source.
@@ -94,10 +102,14 @@ impl Subscriptions {
         let permit = self.authorizer.authorize(caller, PAUSE, Need::Admin)?;
         let change = Change::new(&request.name, &[], deadline)?;
         let pausing = async {
+            self.settle(&change, None).await?;
             let Subscription { id, state, .. } = self.named(PAUSE, &change.name)?;
-            // A stopped subscription keeps its reason.
-            let state = if matches!(state, SubscriptionState::Stopped(_)) { state } else { SubscriptionState::Paused };
-            self.commit(&change, SubscriptionAction::Change { id, state, connection: None }).await
+            // A stopped subscription keeps its reason, and a paused one may be about to get that of a drop.
+            if matches!(state, SubscriptionState::Paused | SubscriptionState::Stopped(_)) {
+                return Ok(());
+            }
+            let action = SubscriptionAction::Change { id, state: SubscriptionState::Paused, connection: None };
+            self.commit(&change, action).await.map(drop)
         };
         permit.audited(&change.name, pausing.await)?;
         self.changed(PAUSE, &change).await
@@ -238,7 +250,9 @@ impl Subscriptions {
     }
 
     async fn enable(&self, change: &Change, connection: Option<Connection>) -> Result<(), RpcError> {
+        self.settle(change, None).await?;
         let present = self.named(RESUME, &change.name)?;
+        change.check_not_dropping("resumed", &present)?;
         if let Some(connection) = &connection {
             source::check_given(connection, Some(&present.connection), &self.node.config)?;
         }

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use cluster_tests::cluster::WAIT_MAX;
-use cluster_tests::wait::until;
+use cluster_tests::wait::{eventually, until};
 use understudy_api::v1::{self, SubscriptionState};
 use understudy_client::{Commit, GlobalId, Reason, Step, Txn};
 
@@ -125,5 +125,35 @@ async fn both_ways_a_cluster_that_went_back_regains_its_writes() -> Result<()> {
     for site in [&a, &b] {
         assert_eq!(site.values(&["k/lost", "k/deleted"]).await?, ["1", ""]);
     }
+    tokio::try_join!(a.finish(), b.finish()).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_drop_can_only_be_repeated_also_after_the_history_has_passed() -> Result<()> {
+    let (a, b) = tokio::try_join!(Site::start(&["--history-retention=2s"]), Site::start(&[]))?;
+    let lease = a.client.grant_lease(HOUR).await?;
+    a.client.txn(Txn::new().then(Step::put("k/leased", "1").lease(lease))).await?;
+    b.subscribe(&a).await?;
+
+    // This lock interrupts the drop after the slot is gone.
+    let holder: GlobalId = "holder".parse()?;
+    b.client.prepare(&holder, Txn::new().then(Step::put("k/leased", ""))).await?;
+    ensure!(b.unsubscribe(false).await.is_err());
+    ensure!(a.slots().await?.is_empty());
+    eventually("the refusal of a resync", async || {
+        expect_refusal(b.client.resync_subscription(request()).await, Reason::Refused, "its drop has begun")
+    })
+    .await?;
+    b.pause().await?;
+    expect_refusal(b.resume(None).await, Reason::Refused, "its drop has begun")?;
+    b.await_state(SubscriptionState::Paused, "subscription drop copy").await?;
+
+    b.client.rollback_prepared(&holder).await?;
+    outlast_sweeps(&a).await?;
+    b.unsubscribe(false).await?;
+    assert_eq!(expiring_keys(&b).await?, ["k/leased"]);
+
+    b.subscribe(&a).await?;
+    assert_eq!(expiring_keys(&b).await?, [""; 0]);
     tokio::try_join!(a.finish(), b.finish()).map(drop)
 }

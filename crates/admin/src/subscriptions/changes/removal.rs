@@ -1,9 +1,9 @@
 //! Drops a subscription, and gives the copies of expiring keys their remaining time.
 //!
 //! A copy has no expiry while it follows its source, whose deletion arrives instead. So a drop pauses the subscription, and
-//! reads the keys of the source at the applied position. It checks that it can do so, drops the slot, sets the times, and
-//! removes the subscription. A refusal up to the slot changes nothing. After an interruption, the subscription is paused, and
-//! the call can be repeated.
+//! reads the keys of the source at the applied position. It checks that it can do so, stores the [`dropping_state`], drops
+//! the slot, sets the times, and removes the subscription. A refusal up to the slot changes nothing. After a later interruption,
+//! the only way on is to repeat the drop, which then skips the checks.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use understudy_client::{Client, ClientError, Item, ReadOptions, Scan, ScanStream
 use understudy_engine::{Catalog, Subscription, SubscriptionAction, SubscriptionState};
 use understudy_rules::access::Caller;
 use understudy_store::{KeyRange, KeySet};
-use understudy_subscriber::{cause, source};
+use understudy_subscriber::{cause, dropping_state, source};
 use understudy_types::text::one_line;
 use understudy_types::{Position, ReplicationName, WatchExt};
 
@@ -74,17 +74,15 @@ impl Subscriptions {
 
 impl Removal<'_> {
     async fn run(&self) -> Result<(), RpcError> {
-        let was_enabled = self.subscription.state == SubscriptionState::Enabled;
-        if was_enabled {
+        let before = &self.subscription.state;
+        if *before == SubscriptionState::Enabled {
             self.set_state(SubscriptionState::Paused).await?;
         }
 
         match self.leave_source().await {
             Ok(applied) => self.set_expiry(applied).await,
             Err(refusal) => {
-                if was_enabled {
-                    self.set_state(SubscriptionState::Enabled).await?;
-                }
+                self.set_state(before.clone()).await?;
                 Err(refusal)
             }
         }
@@ -93,8 +91,11 @@ impl Removal<'_> {
     /// Drops the slot, unless the expiry cannot be carried over. Returns the applied position.
     async fn leave_source(&self) -> Result<Option<Position>, RpcError> {
         let applied = self.applied().await?;
-        self.check_chain().await?;
-        self.check(applied).await?;
+        if self.subscription.state != dropping_state() {
+            self.check_chain().await?;
+            self.check(applied).await?;
+            self.set_state(dropping_state()).await?;
+        }
 
         if has_slot(self.subscription) {
             let Subscription { slot, connection, .. } = self.subscription;
@@ -156,12 +157,13 @@ impl Removal<'_> {
     async fn check(&self, applied: Option<Position>) -> Result<(), RpcError> {
         let catalog = self.service.primary(DROP)?.catalog().get();
         let shared = shared_keys(&catalog, self.subscription);
+        let unreadable = |error: ClientError| self.unreadable(&error, "if the copy lags, resume or resync it first");
 
         for range in self.subscription.keys.iter() {
             // Without shared keys, it is enough that the source answers.
             let limit = u64::from(shared.is_empty());
-            let mut scan = self.scan(range, applied, limit).await?;
-            while let Some(Item { key, info, .. }) = self.next(&mut scan).await? {
+            let mut scan = self.scan(range, applied, limit).await.map_err(unreadable)?;
+            while let Some(Item { key, info, .. }) = scan.next_item().await.transpose().map_err(unreadable)? {
                 if info.is_some_and(|info| info.lease.is_some()) && shared.contains(&key) {
                     let why = format!(
                         "the key \"{}\" has a lease on the source, and this cluster still shares it with others; end that \
@@ -176,11 +178,20 @@ impl Removal<'_> {
     }
 
     async fn set_expiry(&self, applied: Option<Position>) -> Result<(), RpcError> {
+        let catalog = self.service.primary(DROP)?.catalog().get();
+        let shared = shared_keys(&catalog, self.subscription);
+        let unreadable = |error: ClientError| self.unreadable(&error, "repeat the drop");
+
         let mut keys = Vec::new();
         for range in self.subscription.keys.iter() {
-            let mut scan = self.scan(range, applied, 0).await?;
-            while let Some(Item { key, info, .. }) = self.next(&mut scan).await? {
-                if let Some(ttl) = info.and_then(|info| info.ttl) {
+            let at = self.readable_position(range, applied).await;
+            let mut scan = self.scan(range, at, 0).await.map_err(unreadable)?;
+            while let Some(Item { key, info, .. }) = scan.next_item().await.transpose().map_err(unreadable)? {
+                // The check may be from before this lease, or from before the key was shared.
+                if let Some(info) = info
+                    && let Some(ttl) = info.ttl
+                    && (info.lease.is_none() || !shared.contains(&key))
+                {
                     // A slice would keep its whole page in memory.
                     keys.push((Bytes::copy_from_slice(&key), ttl));
                 }
@@ -196,25 +207,42 @@ impl Removal<'_> {
         self.service.database.expire_copies(&Caller::Server, self.name, self.subscription.id, keys).await
     }
 
-    async fn scan(&self, range: &KeyRange, applied: Option<Position>, limit: u64) -> Result<ScanStream, RpcError> {
+    /// `applied`, or `None` if the source can never be read there again. Without the slot, the copy cannot catch up, so the newest
+    /// state has to do.
+    async fn readable_position(&self, range: &KeyRange, applied: Option<Position>) -> Option<Position> {
+        let position = applied?;
+        let first = async { self.scan(range, applied, 1).await?.next_item().await.transpose() };
+        let Err(error @ (ClientError::Invalid { .. } | ClientError::Abandoned { .. })) = first.await else {
+            return applied;
+        };
+        tracing::warn!(
+            subscription = %self.name,
+            %position,
+            %error,
+            "the drop uses the newest state of the source, so copies of keys that have expired there meanwhile stay"
+        );
+        None
+    }
+
+    async fn scan(&self, range: &KeyRange, applied: Option<Position>, limit: u64) -> Result<ScanStream, ClientError> {
         let options = applied.map_or_else(ReadOptions::linearizable, ReadOptions::at);
         let scan = Scan::range(range.start.clone(), range.end.clone().unwrap_or_default());
-        self.source.scan(scan.keys_only().limit(limit).read(options)).await.map_err(|error| self.unreadable(&error))
+        self.source.scan(scan.keys_only().limit(limit).read(options)).await
     }
 
-    async fn next(&self, scan: &mut ScanStream) -> Result<Option<Item>, RpcError> {
-        scan.next_item().await.transpose().map_err(|error| self.unreadable(&error))
-    }
-
-    fn unreadable(&self, error: &ClientError) -> RpcError {
+    fn unreadable(&self, error: &ClientError, advice: &str) -> RpcError {
         let text = one_line(&error.to_string());
         // The advice of the source is meant for a client.
         let cause = text.split("; ").next().unwrap_or_default();
-        let advice = format!("if the copy lags, resume or resync it first; otherwise {WITHOUT_SOURCE}");
+        let advice = format!("{advice}; otherwise {WITHOUT_SOURCE}");
         self.step().refused(DONE, &format!("cannot read which keys expire on the source: {cause}; {advice}"))
     }
 
+    /// The state of a restored subscription cannot change.
     async fn set_state(&self, state: SubscriptionState) -> Result<(), RpcError> {
+        if self.subscription.state == SubscriptionState::Restored {
+            return Ok(());
+        }
         let action = SubscriptionAction::Change { id: self.subscription.id, state, connection: None };
         self.service.commit(&self.step(), action).await.map(drop)
     }

@@ -68,6 +68,7 @@ impl Subscriptions {
         let own_writes = if source_wins { OwnWrites::Discard } else { OwnWrites::KeepAndReport };
 
         let present = self.named(RESYNC, &change.name)?;
+        change.check_not_dropping(DONE, &present)?;
         let catalog = self.primary(RESYNC)?.catalog().get();
         let refused = |why: String| change.refused(DONE, &why);
 

@@ -62,6 +62,7 @@ impl KeyMerger<'_, '_> {
         };
 
         if !change.is_absence() && self.order(theirs) == self.order(ours.stamp) {
+            self.clear_expiry(change, ours);
             return Ok(None);
         }
         let wins = !change.is_absence() && self.order(theirs) > self.order(ours.stamp);
@@ -82,6 +83,16 @@ impl KeyMerger<'_, '_> {
             self.count_dropped(change, ours)?;
         }
         Ok(conflict)
+    }
+
+    /// Takes back the TTL that a [drop](crate::logical::handover) has given to the source's own write. The source may keep the key
+    /// for longer, and its deletion arrives again.
+    fn clear_expiry(&mut self, change: &KeyChange, ours: Held) {
+        let (Some(before), Some(value)) = (ours.meta, &change.value) else { return };
+        if before.stamp.origin == Some(self.subscription.source) && matches!(before.expiry, Expiry::At(_)) {
+            let meta = KeyMeta { expiry: Expiry::Never, writes: before.writes.saturating_add(1), ..before };
+            self.overlay.set(&change.key, Some(before), Some((value.clone(), meta)));
+        }
     }
 
     /// `None` unless the step is a page of a resync.

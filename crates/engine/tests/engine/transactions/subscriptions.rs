@@ -106,6 +106,21 @@ async fn only_copies_get_an_expiry_and_it_overrules_no_write_of_the_source() {
 }
 
 #[tokio::test]
+async fn a_new_copy_takes_back_the_expiry_of_a_drop() {
+    let [a, b] = rigs();
+    write(&a, "key", Some("copied")).await;
+    let links = [link(&a, &b).await];
+    settle(&links).await;
+    assert!(expire(&links[0], &["key"]).await);
+    assert!(b.get("key").unwrap().ttl.is_some());
+
+    links[0].resync(None).await;
+    settle(&links).await;
+    assert_eq!(b.get("key").unwrap().ttl, None);
+    assert_eq!(contents(&b), contents(&a));
+}
+
+#[tokio::test]
 async fn large_copies_get_their_expiry_in_several_commits() {
     let [a, b] = rigs();
     let keys = ["first", "second"];
