@@ -43,10 +43,12 @@ mod store;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use understudy_rules::state::ClusterState;
 use understudy_types::{FileError, NodeName, SegmentSize, SystemId, TimelineId, run_blocking};
+use understudy_wal::files::{Files, RealFiles};
 
 pub(crate) use self::access::parse_access;
 pub use self::access::{access_text, placeholder, without_key};
@@ -61,6 +63,9 @@ pub use self::objects::{ReusableObjects, StoredObject};
 use self::store::Store;
 pub use self::store::{Encryption, KeyError, PublicKey, decrypt_file, wait_for_uploads};
 pub(crate) use self::store::{ListedObject, find_entry};
+
+/// A network file system may hang.
+const MEASURING_MAX: Duration = Duration::from_secs(30);
 
 /// The part of a repository that belongs to one cluster. Clones share its connections.
 #[derive(Debug, Clone)]
@@ -198,6 +203,15 @@ impl Repository {
         let Some(dir) = &self.unfinished_dir else { return Ok(()) };
         let missing = FileError::of("find the WAL segments of a node, or the unfinished WAL of this cluster, in", dir);
         Ok(dir.join(self.system_id.to_string()).read_dir().map(drop).map_err(missing)?)
+    }
+
+    /// The free space in a directory. `None` for a bucket, and if the file system does not tell.
+    pub async fn free_bytes(&self) -> Option<u64> {
+        let dir = self.store.directory()?;
+        let measuring = tokio::task::spawn_blocking(move || RealFiles.space(&dir));
+        let space = tokio::time::timeout(MEASURING_MAX, measuring).await.ok()?.ok()?.ok()?;
+        // Some FUSE file systems report only zeros.
+        (space.total > 0).then_some(space.free)
     }
 
     /// The directory of this cluster, if other accounts can read its data there.

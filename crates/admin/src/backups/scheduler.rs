@@ -1,6 +1,9 @@
 //! The base backups that the primary makes automatically: as `backup_schedule` and `backup_keep` say, and whenever the archive
 //! cannot be restored without one. That is so in a new repository, after a gap, and when the [`ScrubTask`] has found damage.
 //!
+//! A failed backup leaves its files, and without a schedule nothing expires. So a backup that no schedule has asked for begins only
+//! if it [leaves room](check_room) for the archive.
+//!
 //! The state is in the repository alone (see [`Schedule`]), so a new primary simply goes on. The backup itself is made by the
 //! node that the command line would choose, too.
 
@@ -23,6 +26,7 @@ use understudy_backup::problem::Problem;
 use understudy_backup::repository::{Repository, RepositoryError};
 use understudy_backup::seed::SeedHooks;
 use understudy_member::agent::upstream::Upstream;
+use understudy_member::directory::disk::format_mib;
 use understudy_member::mesh::confirmer::Confirmer;
 use understudy_member::node::NodeHandles;
 use understudy_member::tasks::{Task, TaskProblems};
@@ -31,7 +35,7 @@ use understudy_net::dial::describe;
 use understudy_net::{Dialer, MemberChannel, Tuning};
 use understudy_rules::members::sources::is_new_backup_suspect;
 use understudy_rules::settings::Settings;
-use understudy_types::{Backoff, NodeName, TimelineId, WatchExt};
+use understudy_types::{Backoff, NodeName, TimelineId, WatchExt, run_blocking};
 
 use self::expiry::{Expiry, made_since_schedule};
 use super::archives;
@@ -224,7 +228,7 @@ impl Scheduler {
 
         tracing::warn!(why, "the repository needs a new backup");
         self.repair.0 = Instant::now() + self.repair.1.next_pause();
-        self.create(&sources)
+        self.create(repository, &sources)
             .await
             .map_err(|failed| format!("the backup that replaces a bad one has failed: {failed}").into())
     }
@@ -274,11 +278,11 @@ impl Scheduler {
 
         let Some(view) = self.view_of_primary().await else { return Ok(()) };
         let mut sources = backup_sources(&view, backups.last().map(|backup| &backup.node));
-        let mut created = self.create(&sources).await;
+        let mut created = self.create(repository, &sources).await;
         // A standby may have another directory under the same URL, or may not know the URL yet.
         if created.is_ok() && is_empty && repository.manifest_names().await?.is_empty() {
             sources.retain(|source| source.role() == v1::MemberRole::Primary);
-            created = self.create(&sources).await;
+            created = self.create(repository, &sources).await;
         }
         created.map_err(|why| format!("the scheduled backup has failed: {why}"))?;
         self.expiry = Expiry::Due;
@@ -341,10 +345,12 @@ impl Scheduler {
     }
 
     /// Tries one member after the other.
-    async fn create(&self, sources: &[v1::MemberStatus]) -> Result<(), String> {
+    async fn create(&self, repository: &Repository, sources: &[v1::MemberStatus]) -> Result<(), String> {
         self.scrub_task.expect_backup();
         let mut failures = Vec::new();
         for source in sources {
+            // Each member has other files, so a failed attempt has used up room.
+            self.check_room_in(repository).await?;
             let Err(why) = self.create_on(source).await else { return Ok(()) };
             tracing::warn!(why, "a member cannot make the backup");
             failures.push(why);
@@ -353,6 +359,17 @@ impl Scheduler {
             }
         }
         Err(if failures.is_empty() { "no node with data is reachable".to_owned() } else { failures.join("; ") })
+    }
+
+    async fn check_room_in(&self, repository: &Repository) -> Result<(), String> {
+        if self.views.with(|view| !view.cluster.settings.backup_schedule.is_empty()) {
+            return Ok(());
+        }
+        let Some(free_bytes) = repository.free_bytes().await else { return Ok(()) };
+
+        let source = self.upstream.data_source().ok_or("the data of the primary is not open")?;
+        let store_bytes = run_blocking(move || source.engine.store().size_bytes()).await.map_err(text)?;
+        check_room(store_bytes, free_bytes)
     }
 
     async fn create_on(&self, source: &v1::MemberStatus) -> Result<(), String> {
@@ -375,6 +392,18 @@ impl Scheduler {
         }
         Err(format!("{} ended the backup without a result", source.name))
     }
+}
+
+/// A backup may take half of the free space. Compression and reused files only make it smaller than the store.
+fn check_room(store_bytes: u64, free_bytes: u64) -> Result<(), String> {
+    if store_bytes <= free_bytes / 2 {
+        return Ok(());
+    }
+    Err(format!(
+        "it may need {}, more than half of the {} that are free in the repository; make room, or run \"backup create\"",
+        format_mib(store_bytes),
+        format_mib(free_bytes)
+    ))
 }
 
 /// The best one first. `previous` has made the last backup.

@@ -188,6 +188,23 @@ async fn a_primary_without_a_schedule_makes_only_the_first_backup() {
 }
 
 #[tokio::test]
+async fn only_a_backup_without_a_schedule_must_leave_half_of_the_free_space() {
+    assert_eq!(check_room(5 << 20, 10 << 20), Ok(()));
+    assert_eq!(
+        check_room(6 << 20, 10 << 20).unwrap_err(),
+        "it may need 6 MiB, more than half of the 10 MiB that are free in the repository; make room, or run \"backup create\""
+    );
+
+    let fixture = Fixture::new().await;
+    assert_eq!(fixture.scheduler.check_room_in(&fixture.repository).await, Ok(()));
+
+    // The size of the store is unknown here, so no member is asked.
+    fixture.set_schedule("");
+    let created = fixture.scheduler.create(&fixture.repository, &[v1::MemberStatus::default()]).await;
+    assert_eq!(created.unwrap_err(), "the data of the primary is not open");
+}
+
+#[tokio::test]
 async fn an_expiry_stays_due_over_a_restart_and_a_failure_but_counts_no_later_backup() {
     let mut fixture = Fixture::new().await;
     fixture.confirm().await;
