@@ -89,8 +89,9 @@ impl ServerConfig {
         }
 
         let Err(unprotected) = exposure.check(&Access::default(), has_peers) else { return Ok(None) };
-        // With `auto_join`, a node that is not listed only joins.
-        let is_founder = self.initial_cluster.iter().any(|(name, _)| *name == self.name || !self.is_given("name"));
+        // With `auto_join`, a node that is not listed only joins. Other listed nodes may have a cluster already.
+        let is_listed = self.initial_cluster.iter().any(|(name, _)| *name == self.name || !self.is_given("name"));
+        let is_founder = is_listed && self.initial_cluster.len() == 1;
         let creates_cluster = is_new && is_founder && self.restore_from.is_none();
         let with_users = Access { enabled: true, ..Access::default() };
         if creates_cluster || exposure.check(&with_users, has_peers).is_err() {
@@ -152,7 +153,10 @@ mod tests {
     #[test]
     fn a_start_that_depends_on_unknown_users_gets_a_warning() {
         let unlisted = "name = 'b'\npeer_advertise = 'b:2'\nauto_join = true\nallow_open_peer_port = true";
-        for lines in [&["standby_of = '/mnt/backups'", EXPOSED][..], &[CREATES, EXPOSED, unlisted]] {
+        let one_of_two = "initial_cluster = 'a=a:1,b=b:2'\nallow_open_peer_port = true";
+        for lines in
+            [&["standby_of = '/mnt/backups'", EXPOSED][..], &[CREATES, EXPOSED, unlisted], &[one_of_two, EXPOSED]]
+        {
             let checked = check(lines, &[]);
             assert_eq!(checked.errors, []);
             assert!(checked.warnings.concat().contains("allow_open"), "{checked:?}");
