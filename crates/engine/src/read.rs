@@ -181,15 +181,15 @@ impl Engine {
         ReadError::Store(Arc::new(error))
     }
 
-    /// Like [`Engine::read_snapshot`], but reads only the store's caches. Returns `None` after a cache miss, and after
-    /// any error, which the blocking read will meet again and report.
+    /// Like [`Engine::read_snapshot`], but reads only the store's caches. Returns `None` if a miss is likely or has happened, and
+    /// after any error, which the blocking read will meet again and report.
     fn read_cached<T>(&self, at: Lsn, read: impl FnOnce(&mut dyn Snapshot) -> Result<T, OverlayError>) -> Option<T> {
         let shared = self.shared();
         if at > shared.visible_now().lsn {
             return None;
         }
 
-        let mut snapshot = shared.store.cached_snapshot(at)?;
+        let mut snapshot = shared.store.quick_snapshot(at)?;
         let found = read(&mut *snapshot).ok()?;
 
         // The horizon only rises, so one check after the read is enough.

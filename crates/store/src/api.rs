@@ -347,6 +347,11 @@ pub trait Store: Send + Sync + 'static {
         None
     }
 
+    /// Like [`Store::cached_snapshot`], but it also fails instead of a search that will probably miss.
+    fn quick_snapshot(&self, at: Lsn) -> Option<Box<dyn Snapshot + '_>> {
+        self.cached_snapshot(at)
+    }
+
     /// The value of a user's key as of `at`.
     fn get(&self, key: &[u8], at: Lsn) -> Result<Option<VersionedValue>, StoreError> {
         self.snapshot(at).get(Space::User, key, Values::Read)

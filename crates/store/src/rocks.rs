@@ -459,6 +459,10 @@ impl Store for RocksStore {
         Some(Box::new(RocksSnapshot::new(self, at, ReadMode::CacheOnly)))
     }
 
+    fn quick_snapshot(&self, at: Lsn) -> Option<Box<dyn Snapshot + '_>> {
+        Some(Box::new(RocksSnapshot::quick(self, at)))
+    }
+
     fn request(&self, id: &RequestId) -> Result<Option<UsedRequest>, StoreError> {
         if !self.shared.id_filters().may_contain(id, self.horizon().requests_below) {
             return Ok(None);

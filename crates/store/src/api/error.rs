@@ -31,6 +31,9 @@ pub enum StoreError {
     Foreign { path: PathBuf, found: SystemId, expected: SystemId },
     #[error("cannot create a checkpoint in {path}: it already exists")]
     CheckpointExists { path: PathBuf },
+    /// Only from a [quick snapshot](crate::Store::quick_snapshot).
+    #[error("the data is probably not cached")]
+    NotAttempted,
     #[error("cannot create a checkpoint: this store has no files")]
     NoFiles,
     #[error("cannot list the files of checkpoint {path}")]
@@ -78,6 +81,7 @@ impl StoreError {
             Self::Rocks { source, .. } => FileFault::in_rocksdb(source.as_ref()),
             Self::Corrupt { .. } | Self::BeforeWal { .. } | Self::Malformed { .. } => Some(FileFault::Damaged),
             Self::NoFiles
+            | Self::NotAttempted
             | Self::Thread { .. }
             | Self::Format { .. }
             | Self::Foreign { .. }

@@ -4,12 +4,14 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use understudy_types::{Lsn, Position};
 
 use crate::api::{Order, Scan, ScanPage, Space, StoreError, Values};
 use crate::rocks::RocksStore;
+use crate::rocks::cache::attempts::Attempts;
 use crate::rocks::cache::bloom::Bits;
 use crate::rocks::cache::iterators::ReadMode;
 use crate::rocks::cache::key_filter::bits_of;
@@ -23,7 +25,14 @@ use crate::rocks::tuning::{
 };
 use crate::{EntryRef, key};
 
-pub(super) fn read(store: &RocksStore, scan: &Scan, at: Lsn, mode: ReadMode) -> Result<ScanPage, StoreError> {
+/// With `attempts`, the page fails instead of a search of RocksDB that will probably miss.
+pub(super) fn read(
+    store: &RocksStore,
+    scan: &Scan,
+    at: Lsn,
+    mode: ReadMode,
+    attempts: Option<&Attempts>,
+) -> Result<ScanPage, StoreError> {
     let end = match (&scan.range.end, scan.space) {
         (Some(end), space) => key::encode_prefix_in(space, end).into(),
         (None, Space::System) => key::encode_prefix(&[]).into(),
@@ -36,7 +45,8 @@ pub(super) fn read(store: &RocksStore, scan: &Scan, at: Lsn, mode: ReadMode) -> 
     let keys_left = if mode == ReadMode::CacheOnly { CACHED_PAGE_KEYS_MAX } else { PAGE_KEYS_MAX };
     let builder = Builder { store, scan, page: ScanPage::default(), bytes: 0, keys_left };
     let order = scan.order;
-    Reader { store, at, mode, order, start, rest, deleted_later: BTreeSet::new(), deleted_until: at, builder }.read()
+    Reader { store, at, mode, order, start, rest, deleted_later: BTreeSet::new(), deleted_until: at, builder }
+        .read(attempts)
 }
 
 fn near_bound(range: &Range<Bytes>, order: Order) -> &Bytes {
@@ -63,7 +73,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn read(mut self) -> Result<ScanPage, StoreError> {
+    fn read(mut self, attempts: Option<&Attempts>) -> Result<ScanPage, StoreError> {
+        let note = |is_hit| attempts.into_iter().for_each(|attempts| attempts.note(is_hit));
         let mut follows_span = false;
         let mut has_missed = false;
         while !self.rest.is_empty() && !self.builder.is_full() {
@@ -72,7 +83,10 @@ impl Reader<'_> {
             let is_hit = cached.is_some();
             let part = match cached {
                 Some(part) => part,
-                None => self.read_gap(follows_span, span.is_some())?,
+                None if !has_missed && attempts.is_some_and(|attempts| !attempts.is_worthwhile()) => {
+                    return Err(StoreError::NotAttempted);
+                }
+                None => self.read_gap(follows_span, span.is_some()).inspect_err(|_| note(false))?,
             };
 
             follows_span = is_hit;
@@ -83,8 +97,9 @@ impl Reader<'_> {
             }
         }
 
-        if has_missed && self.mode != ReadMode::NoFillCache && self.builder.is_short_scan() {
-            self.store.shared.ordered.lock().note_short_scan(self.start);
+        if has_missed && self.mode != ReadMode::NoFillCache {
+            note(true);
+            self.store.shared.ordered.lock().note_scan(self.start, self.builder.is_short_scan());
         }
         Ok(self.builder.page)
     }
@@ -149,9 +164,16 @@ impl Reader<'_> {
         let cache = store.shared.ordered.lock();
         let gap = cache.gap(&self.rest, order, |span| if has_declined { span.deleted_keys } else { span.keys() });
         let may_be_short = mode != ReadMode::NoFillCache && self.builder.page.entries.len() <= SHORT_SCAN_ENTRIES_MAX;
-        let keeps_values = may_be_short && cache.has_seen_short_scan(self.start);
+        let earlier = cache.earlier_scan(self.start);
         drop(cache);
 
+        // The blocks of a range that is read only once would push out others, and that takes time too.
+        let is_passing = mode == ReadMode::Disk
+            && earlier.is_none()
+            && store.shared.is_block_cache_full.load(Ordering::Relaxed)
+            && !store.shared.filling_scans.takes_next();
+        let mode = if is_passing { ReadMode::NoFillCache } else { mode };
+        let keeps_values = may_be_short && earlier.is_some_and(|earlier| earlier.is_short);
         let filler = Filler::new(&store.shared.ordered, near_bound(&gap, order), order, keeps_values, follows_span);
         let mut cursor = Cursor::new(store, &gap, order, at, mode, filler);
         while !self.builder.is_full() && cursor.advance()? && self.builder.begin_key(cursor.prefix())? {

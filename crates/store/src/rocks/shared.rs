@@ -8,6 +8,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use understudy_types::Lsn;
 use understudy_wal::GcHorizon;
 
+use crate::rocks::cache::attempts::{Attempts, Sample};
 use crate::rocks::cache::id_filter::IdFilters;
 use crate::rocks::cache::key_filter::KeyFilters;
 use crate::rocks::cache::ordered::OrderedCache;
@@ -30,6 +31,11 @@ pub(crate) struct Shared {
     /// How long the applier has waited outside RocksDB while that had stopped writes.
     pub write_stop_us: AtomicU64,
     pub l0_cost: L0Cost,
+    pub lookup_attempts: Attempts,
+    pub scan_attempts: Attempts,
+    /// As of the sweeper's last look.
+    pub is_block_cache_full: AtomicBool,
+    pub filling_scans: Sample,
     pub ordered: Mutex<OrderedCache>,
     samples: Mutex<Samples>,
     scan_steps: Mutex<Findings>,

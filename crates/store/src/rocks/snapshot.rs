@@ -15,6 +15,8 @@ pub(super) struct RocksSnapshot<'a> {
     store: &'a RocksStore,
     at: Lsn,
     mode: ReadMode,
+    /// Whether it follows the [attempts](super::cache::attempts) of other reads.
+    is_quick: bool,
     newest: Option<NewestAt<'a>>,
     /// Shared by the reads of single keys.
     lookup: Option<PooledIterator<'a>>,
@@ -22,7 +24,11 @@ pub(super) struct RocksSnapshot<'a> {
 
 impl<'a> RocksSnapshot<'a> {
     pub(super) fn new(store: &'a RocksStore, at: Lsn, mode: ReadMode) -> Self {
-        Self { store, at, mode, newest: store.newest.at(at), lookup: None }
+        Self { store, at, mode, is_quick: false, newest: store.newest.at(at), lookup: None }
+    }
+
+    pub(super) fn quick(store: &'a RocksStore, at: Lsn) -> Self {
+        Self { is_quick: true, ..Self::new(store, at, ReadMode::CacheOnly) }
     }
 
     /// Asks the newest versions, the filters of the keys, and RocksDB, until one of them knows the answer.
@@ -42,14 +48,21 @@ impl<'a> RocksSnapshot<'a> {
             return Ok(None);
         }
 
+        let attempts = self.is_quick.then_some(&store.shared.lookup_attempts);
+        if self.lookup.is_none() && attempts.is_some_and(|attempts| !attempts.is_worthwhile()) {
+            return Err(StoreError::NotAttempted);
+        }
+
         store.shared.l0_cost.count_lookup();
-        self.lookup.get_or_insert_with(|| store.iterators.take(mode)).seek(encoded, |iterator| {
+        let found = self.lookup.get_or_insert_with(|| store.iterators.take(mode)).seek(encoded, |iterator| {
             let Some(version) = version_at(store, iterator, prefix)? else { return Ok(None) };
             if let Some(newest) = newest {
                 newest.offer(bits, version);
             }
             read(version).map(Some)
-        })
+        });
+        attempts.inspect(|attempts| attempts.note(found.is_ok()));
+        found
     }
 }
 
@@ -74,7 +87,7 @@ impl Snapshot for RocksSnapshot<'_> {
     }
 
     fn scan(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
-        page::read(self.store, scan, self.at, self.mode)
+        page::read(self.store, scan, self.at, self.mode, self.is_quick.then_some(&self.store.shared.scan_attempts))
     }
 
     fn scan_uncached(&mut self, scan: &Scan) -> Result<ScanPage, StoreError> {
@@ -86,7 +99,7 @@ impl Snapshot for RocksSnapshot<'_> {
                 return Ok(page);
             }
         }
-        page::read(self.store, scan, self.at, ReadMode::NoFillCache)
+        page::read(self.store, scan, self.at, ReadMode::NoFillCache, None)
     }
 }
 

@@ -110,6 +110,14 @@ pub(super) const NEWEST_SET_BYTES: usize = 2 << 10;
 /// Of a key and its stored value. For larger ones, the lookup is a small part of the cost.
 pub(super) const NEWEST_ENTRY_BYTES_MAX: usize = NEWEST_SET_BYTES / 2;
 
+/// Reads are no longer attempted in the block cache when the misses lead by half of this.
+pub(super) const MISS_LEAD_MAX: u8 = 32;
+/// One in so many reads is attempted all the same. Likewise, one in so many scans of a new range fills a full block cache, which
+/// so gets the indexes of new files, and follows a workload that moves.
+pub(super) const READS_PER_SAMPLE: u8 = 16;
+/// The block cache has room while it lacks this share.
+pub(super) const FREE_BLOCKS_SHARE: usize = 16;
+
 /// The caches learn of so many writes at a time. Without a lock between them, their misses of the CPU's cache overlap.
 pub(super) const NOTED_WRITES_MAX: usize = 16;
 

@@ -6,12 +6,14 @@
 //!
 //! This cannot change while the store is open, because changing an option makes RocksDB forget a failed write of its manifest.
 
+use std::sync::atomic::Ordering;
+
 use rocksdb::{Cache, LruCacheOptions, Options};
 
 use crate::rocks::RocksConfig;
 use crate::rocks::options::{level_base_bytes, newest_bytes};
 use crate::rocks::shared::Shared;
-use crate::rocks::tuning::{CACHE_SHARD_BITS_MAX, CACHE_SHARD_BYTES_MIN};
+use crate::rocks::tuning::{CACHE_SHARD_BITS_MAX, CACHE_SHARD_BYTES_MIN, FREE_BLOCKS_SHARE};
 
 /// RocksDB's Rust API has these options only as text. The search for the blocks of a removed file never gives up, because its
 /// first blocks are also the first to be pushed out.
@@ -46,7 +48,7 @@ impl BlockCache {
         options.get_options_from_string(KEEP_WRITTEN).expect("the linked RocksDB knows these options")
     }
 
-    /// Makes room for the other caches.
+    /// Makes room for the other caches, and tells scans whether any is left.
     pub(crate) fn adapt(&mut self, shared: &Shared) {
         let id_bytes = shared.id_filters().bytes();
         let key_bytes = shared.key_filters().bytes();
@@ -57,6 +59,7 @@ impl BlockCache {
         if std::mem::replace(&mut self.bytes, bytes) != bytes {
             self.cache.set_capacity(bytes);
         }
+        shared.is_block_cache_full.store(self.cache.get_usage() > bytes - bytes / FREE_BLOCKS_SHARE, Ordering::Relaxed);
     }
 }
 

@@ -57,8 +57,14 @@ pub(crate) struct OrderedCache {
     deletions: KeyLog,
     /// All writes up to here have been noted.
     noted: Lsn,
-    /// A hash table of where short scans have begun. Random scans of far more data than fits rarely find themselves in it.
-    recent_scans: Vec<u32>,
+    /// A hash table of where pages of scans have begun. Random scans of far more data than fits rarely find themselves in it.
+    recent_scans: Vec<RecentScan>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct RecentScan {
+    tag: u32,
+    pub is_short: bool,
 }
 
 #[derive(Debug)]
@@ -84,7 +90,7 @@ impl OrderedCache {
             writes: KeyLog::new(log_bytes / 2, applied),
             deletions: KeyLog::new(log_bytes, applied),
             noted: applied,
-            recent_scans: vec![0; RECENT_SCANS_MAX],
+            recent_scans: vec![RecentScan::default(); RECENT_SCANS_MAX],
             ..Self::default()
         }
     }
@@ -133,12 +139,13 @@ impl OrderedCache {
         self.noted = until;
     }
 
-    pub(crate) fn note_short_scan(&mut self, start: Bits) {
-        self.recent_scans[start.index_among(RECENT_SCANS_MAX)] = start.tag();
+    pub(crate) fn note_scan(&mut self, start: Bits, is_short: bool) {
+        let is_short = is_short || self.earlier_scan(start).is_some_and(|earlier| earlier.is_short);
+        self.recent_scans[start.index_among(RECENT_SCANS_MAX)] = RecentScan { tag: start.tag(), is_short };
     }
 
-    pub(crate) fn has_seen_short_scan(&self, start: Bits) -> bool {
-        self.recent_scans[start.index_among(RECENT_SCANS_MAX)] == start.tag()
+    pub(crate) fn earlier_scan(&self, start: Bits) -> Option<RecentScan> {
+        Some(self.recent_scans[start.index_among(RECENT_SCANS_MAX)]).filter(|scan| scan.tag == start.tag())
     }
 
     /// The span ahead of the bound `from`, for a reader that knows the deletions after its LSN up to `known_until`. `None` also if
