@@ -8,6 +8,7 @@ const CACHED: Dataset = Dataset { overwrites: 3, ..Dataset::new(20_000, 100) };
 const UNCACHED: Dataset = Dataset { memory_mib: Some(512), ..Dataset::new(300_000, 1_000) };
 /// No key is popular, so most reads miss the block cache.
 const UNIFORM: Dataset = Dataset { keys: 1_000_000, ..UNCACHED };
+const LARGE_VALUES: Dataset = Dataset::new(1_000, 100_000);
 const FILE: Dataset = Dataset::new(100_000, 100);
 /// Failovers get their own clusters, because a full load raises the adaptive timeout for minutes.
 const TINY: Dataset = Dataset::new(100, 100);
@@ -41,6 +42,8 @@ pub static ROWS: &[Row] = &[
     load("scans-mixed", CACHED, Call::ScanOrPut, 64, "90 % scans of 50 keys, 10 % overwrites of these keys"),
     load("scans-1", Dataset { overwrites: 0, ..CACHED }, Call::Scan, 64, "scans of 50 keys with one version each"),
     load("scans-16", Dataset { overwrites: 15, ..CACHED }, Call::Scan, 64, "scans of 50 keys with 16 versions each"),
+    load("large-reads", LARGE_VALUES, Call::Get, 16, "linearizable reads of 100 kB"),
+    load("large-scans", LARGE_VALUES, Call::Scan, 4, "scans of 50 values of 100 kB"),
     load("lease-latency", Dataset { has_read_leases: true, ..CACHED }, Call::Get, 1, "a linearizable read with read leases"),
     load("ycsb-c", UNCACHED, Call::YcsbGet { update_percent: 0 }, 64, "YCSB C (reads)"),
     load("ycsb-b", UNCACHED, Call::YcsbGet { update_percent: 5 }, 64, "YCSB B (95 % reads, 5 % updates)"),
@@ -218,6 +221,8 @@ impl Row {
         let is_peer = matches!(system.kind, ServerKind::Postgres | ServerKind::Etcd);
         match self.work {
             Work::Load(_) if self.dataset.has_read_leases => !is_peer && system.api != Api::Floor,
+            // The floor answers with small values.
+            Work::Load(_) if self.dataset == LARGE_VALUES => system.api != Api::Floor,
             // etcd maps its file into memory, which the cold disk cannot slow down.
             Work::Load(_)
                 if self.dataset.has_cold_disk

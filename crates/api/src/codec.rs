@@ -1,14 +1,13 @@
-//! The codec of the generated clients and servers. It is tonic's, with a faster encoder and smaller buffers.
+//! The codec of the generated clients and servers. It is tonic's, with a faster encoder and decoder, and smaller buffers.
 
 use std::marker::PhantomData;
 
-use bytes::BufMut;
+use bytes::{Buf, BufMut};
 use prost::Message;
 use tonic::Status;
-use tonic::codec::{self, BufferSettings, EncodeBuf};
-use tonic_prost::ProstDecoder;
+use tonic::codec::{self, BufferSettings, DecodeBuf, EncodeBuf};
 
-/// A larger message is not copied, because no budget counts the copy, of which each thread can have one. A page of a scan is smaller.
+/// A larger message is not copied, because no budget counts the copy, of which each thread can have one.
 const COPIED_BYTES_MAX: usize = 512 << 10;
 
 /// Each call has two buffers, which grow as needed. Up to this size, glibc takes them from the cache of the thread.
@@ -33,14 +32,14 @@ impl<T: Message + 'static, U: Message + Default + 'static> codec::Codec for Code
     type Encode = T;
     type Decode = U;
     type Encoder = Encoder<T>;
-    type Decoder = ProstDecoder<U>;
+    type Decoder = Decoder<U>;
 
     fn encoder(&mut self) -> Encoder<T> {
         Encoder(PhantomData)
     }
 
-    fn decoder(&mut self) -> ProstDecoder<U> {
-        ProstDecoder::new(buffers())
+    fn decoder(&mut self) -> Decoder<U> {
+        Decoder(PhantomData)
     }
 }
 
@@ -66,5 +65,22 @@ impl<T: Message> codec::Encoder for Encoder<T> {
             buffer.put_slice(&encoded);
         }
         Ok(())
+    }
+}
+
+pub struct Decoder<U>(PhantomData<U>);
+
+impl<U: Message + Default> codec::Decoder for Decoder<U> {
+    type Item = U;
+    type Error = Status;
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
+
+    /// Fields are cut out of `Bytes` much faster than out of tonic's buffer. Neither copies them.
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        let message = buffer.copy_to_bytes(buffer.remaining());
+        U::decode(message).map(Some).map_err(|error| Status::internal(error.to_string()))
     }
 }

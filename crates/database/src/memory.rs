@@ -14,6 +14,7 @@ mod pool;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 pub use ledger::Connection;
 use ledger::Tier;
 use parking_lot::{Mutex, MutexGuard};
@@ -22,6 +23,7 @@ pub use pool::{Account, AnswerPool, Grant};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use understudy_api::error::RpcError;
+pub use understudy_store::LARGE_VALUE_BYTES_MIN;
 
 use crate::activity::{Stage, stage};
 
@@ -61,6 +63,7 @@ struct Limited {
     kind: Kind,
     deadline: Option<Instant>,
     reserved: Mutex<Option<Grant>>,
+    pieces: Mutex<Vec<Bytes>>,
 }
 
 impl Limited {
@@ -76,7 +79,7 @@ impl MemoryReservation {
     }
 
     fn of(account: Account, kind: Kind, deadline: Option<Instant>) -> Self {
-        Self(Some(Arc::new(Limited { account, kind, deadline, reserved: Mutex::default() })))
+        Self(Some(Arc::new(Limited { account, kind, deadline, reserved: Mutex::default(), pieces: Mutex::default() })))
     }
 
     /// An empty reservation of the same call, for the pages of a scan. They wait like those of a stream, also if they are parts of
@@ -164,6 +167,17 @@ impl MemoryReservation {
         };
         self.set(grant);
         Ok(())
+    }
+
+    /// Keeps the first pieces of the encoded message until the front counts them with the rest. Without a limit, nobody would.
+    pub fn keep_pieces(&self, pieces: Vec<Bytes>) -> Result<(), Vec<Bytes>> {
+        let Some(reservation) = &self.0 else { return Err(pieces) };
+        *reservation.pieces.lock() = pieces;
+        Ok(())
+    }
+
+    pub fn take_pieces(&self) -> Vec<Bytes> {
+        self.0.as_ref().map_or_else(Vec::new, |reservation| std::mem::take(&mut reservation.pieces.lock()))
     }
 
     /// Leaves the reservation empty.

@@ -16,6 +16,9 @@ mod range;
 mod steps;
 mod txn;
 
+use std::sync::Arc;
+
+use tonic::body::Body;
 use tonic::{Request, Response, Status};
 use understudy_api::error::RpcError;
 use understudy_etcd_api::etcdserverpb::kv_server::Kv;
@@ -25,22 +28,44 @@ use understudy_etcd_api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
-use understudy_front::frames::in_own_frames;
-use understudy_front::services::Handler;
+use understudy_front::budget::FromGateway;
+use understudy_front::frames::{Framer, handler, streaming};
+use understudy_front::services::Services;
+use understudy_net::listen::ConnectionInfo;
 
-use self::large::TakesLargeAnswer;
 use self::range::Answer;
 use crate::answers::Answers;
 use crate::backend::{Backend, Call};
 use crate::error::EtcdError;
 
-pub(crate) use large::with_large_answers;
 pub(crate) use range::position_of;
 
-pub(crate) fn range_streams(backend: Backend) -> Handler {
-    in_own_frames(move |request| {
-        let service = KvService::new(backend.clone());
-        async move { service.range_stream(request).await }
+/// Replaces the generated code of the two calls that read ranges.
+pub(crate) fn with_own_frames(services: Services, backend: &Backend) -> Services {
+    let service = || Arc::new(KvService::new(backend.clone()));
+    let ranges = service();
+    services
+        .with_handler(
+            "/etcdserverpb.KV/Range",
+            handler(move |request, framer| any_range(Arc::clone(&ranges), request, framer)),
+        )
+        .with_handler("/etcdserverpb.KV/RangeStream", streaming(service(), |kv, request| kv.range_stream(request)))
+}
+
+async fn any_range(
+    service: Arc<KvService>,
+    request: Request<RangeRequest>,
+    framer: Framer,
+) -> Result<http::Response<Body>, Status> {
+    // The gateway converts only whole messages.
+    if request.extensions().get::<FromGateway>().is_some() {
+        return Ok(framer.single(service.range(request).await?.into_inner()));
+    }
+
+    let connection = request.extensions().get::<ConnectionInfo>().map(ConnectionInfo::outflow);
+    Ok(match service.backend.range_of_any_size(&Call::of(&request)?, request.get_ref()).await? {
+        Answer::Whole(answer) => framer.single(answer),
+        Answer::Large(answer) => answer.into_response(framer, connection),
     })
 }
 
@@ -73,14 +98,7 @@ impl Kv for KvService {
     type RangeStreamStream = Answers<RangeStreamResponse>;
 
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        let call = Call::of(&request)?;
-        if request.extensions().get::<TakesLargeAnswer>().is_none() {
-            return self.backend.range(&call, request.into_inner()).await.map(Response::new);
-        }
-        Ok(match self.backend.range_of_any_size(&call, request.get_ref()).await? {
-            Answer::Whole(answer) => Response::new(answer),
-            Answer::Large(answer) => answer.into_response(),
-        })
+        self.backend.range(&Call::of(&request)?, request.into_inner()).await.map(Response::new)
     }
 
     async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {

@@ -87,9 +87,8 @@ pub fn handler(parts: Parts<'_>) -> Handler {
         LockServer::new(lock::LockService::new(backend.clone())),
         MaintenanceServer::new(maintenance::MaintenanceService::new(backend.clone(), admin, snapshots, space)),
     )
-    .wrapping("/etcdserverpb.KV/Range", kv::with_large_answers)
-    .with_handler("/etcdserverpb.KV/RangeStream", kv::range_streams(backend.clone()))
     .with_handler("/etcdserverpb.Watch/Watch", watch.into_handler());
+    let services = kv::with_own_frames(services, &backend);
 
     let (leader_changes, has_leader) = tokio::sync::watch::channel(true);
     let following = leader::follow(Arc::clone(&shared.startup), node.view.subscribe(), leader_changes);

@@ -59,7 +59,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use understudy_api::error::RpcError;
-use understudy_database::memory::{Account, AnswerPool, Grant, MemoryReservation};
+use understudy_database::memory::{Account, AnswerPool, MemoryReservation};
 use understudy_net::listen::Remote;
 use understudy_rules::writes::Flow;
 use understudy_telemetry::instruments::Instruments;
@@ -174,7 +174,7 @@ impl Budget {
             return None;
         }
 
-        let pass_on = if gateway.is_some() { Grant::attach } else { Grant::send };
+        let pass_on = if gateway.is_some() { answers::attach } else { answers::send };
         let account = gateway.map_or_else(|| self.account(extensions), |gateway| gateway.account);
         let reservation = MemoryReservation::new(account.clone(), (answer != Answer::Stream).then_some(deadline));
         Some(AnswerAccounting { budget: Arc::clone(self), account, reservation, answer, pass_on })

@@ -1,11 +1,12 @@
-//! The framing of gRPC messages, for streams that are served without the generated code.
+//! The framing of gRPC messages, for calls that are served without the generated code.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, Bytes};
-use futures::{FutureExt, Stream, StreamExt};
+use futures::future::BoxFuture;
+use futures::{FutureExt, Stream, StreamExt, TryFutureExt, stream};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Response};
 use hyper::body::{Body as HttpBody, Frame};
@@ -16,7 +17,10 @@ use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Status, Streaming};
 use understudy_api::codec::Codec;
 use understudy_api::error::RpcError;
+use understudy_database::memory::MemoryReservation;
 
+use crate::call::Call;
+use crate::pieces::Pieces;
 use crate::services::Handler;
 
 /// Precede each message: a compression flag, and the length in four bytes.
@@ -57,46 +61,100 @@ where
     Ok(tonic::Request::from_parts(metadata, extensions, message))
 }
 
-/// Serves a stream of pages, each in a frame of its own, which the budget counts until it is sent. The generated code would also keep
-/// a buffer as large as the largest page, until the stream ends.
-pub fn in_own_frames<Q, A, S, F>(serve: impl Fn(tonic::Request<Q>) -> F + Send + Sync + 'static) -> Handler
+/// Makes the frames of one answer, which the budget counts until they are sent.
+#[derive(Default)]
+pub struct Framer(MemoryReservation);
+
+impl Framer {
+    /// A frame has one piece, so the others wait in the call's reservation, and the budget sends them first. A call that is not
+    /// counted has no such place.
+    pub fn frame(&self, Pieces { leading, last }: Pieces) -> Frame<Bytes> {
+        let leading = self.0.keep_pieces(leading).err().unwrap_or_default();
+        Frame::data(Pieces { leading, last }.joined())
+    }
+
+    pub fn single<A: Message + Unpin + 'static>(self, message: A) -> Response<Body> {
+        self.stream(stream::iter([Ok(message)]))
+    }
+
+    fn stream<A: Message>(
+        self,
+        messages: impl Stream<Item = Result<A, Status>> + Send + Unpin + 'static,
+    ) -> Response<Body> {
+        response(Body::new(MessageFrames { messages: Some(messages), framer: self }))
+    }
+}
+
+/// Serves a call that can return large values. The generated code would copy them, and a stream would keep a buffer as large as
+/// its largest message.
+pub fn handler<Q, F>(serve: impl Fn(tonic::Request<Q>, Framer) -> F + Send + Sync + 'static) -> Handler
 where
     Q: Message + Default + 'static,
-    A: Message,
-    S: Stream<Item = Result<A, Status>> + Send + Unpin + 'static,
-    F: Future<Output = Result<tonic::Response<S>, Status>> + Send,
+    F: Future<Output = Result<Response<Body>, Status>> + Send,
 {
     let serve = Arc::new(serve);
     Arc::new(move |request| {
         let serve = Arc::clone(&serve);
         let answer = async move {
+            let reservation = request.extensions().get::<Call>().map(|call| call.reservation.clone());
             let request = decode(request).await?;
-            let pages = serve(request).await?.into_inner();
-            Ok(response(Body::new(PageFrames(Some(pages)))))
+            serve(request, Framer(reservation.unwrap_or_default())).await
         };
         answer.map(|answer| Ok(answer.unwrap_or_else(Status::into_http))).boxed()
     })
 }
 
-/// `None` after the status has been sent.
-struct PageFrames<S>(Option<S>);
+/// A [`handler`] for a method of a generated trait that has a single answer.
+pub fn unary<T, Q, A>(service: Arc<T>, method: Method<T, Q, A>) -> Handler
+where
+    T: Send + Sync + 'static,
+    Q: Message + Default + 'static,
+    A: Message + Unpin + 'static,
+{
+    handler(move |request, framer| {
+        let service = Arc::clone(&service);
+        async move { method(&service, request).map_ok(|answer| framer.single(answer.into_inner())).await }
+    })
+}
 
-impl<A: Message, S: Stream<Item = Result<A, Status>> + Unpin> HttpBody for PageFrames<S> {
+/// A [`handler`] for a method of a generated trait that answers with a stream.
+pub fn streaming<T, Q, A, S>(service: Arc<T>, method: Method<T, Q, S>) -> Handler
+where
+    T: Send + Sync + 'static,
+    Q: Message + Default + 'static,
+    A: Message,
+    S: Stream<Item = Result<A, Status>> + Send + Unpin + 'static,
+{
+    handler(move |request, framer| {
+        let service = Arc::clone(&service);
+        async move { method(&service, request).map_ok(|answer| framer.stream(answer.into_inner())).await }
+    })
+}
+
+type Method<T, Q, A> = for<'a> fn(&'a T, tonic::Request<Q>) -> BoxFuture<'a, Result<tonic::Response<A>, Status>>;
+
+struct MessageFrames<S> {
+    /// `None` after the status has been sent.
+    messages: Option<S>,
+    framer: Framer,
+}
+
+impl<A: Message, S: Stream<Item = Result<A, Status>> + Unpin> HttpBody for MessageFrames<S> {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some(pages) = &mut self.0 else { return Poll::Ready(None) };
-        let status = match ready!(pages.poll_next_unpin(context)) {
-            Some(Ok(page)) => return Poll::Ready(Some(Ok(Frame::data(encode(&[page]))))),
+        let Some(messages) = &mut self.messages else { return Poll::Ready(None) };
+        let status = match ready!(messages.poll_next_unpin(context)) {
+            Some(Ok(message)) => return Poll::Ready(Some(Ok(self.framer.frame(Pieces::framed(&message))))),
             Some(Err(status)) => status,
             None => Status::ok(""),
         };
-        self.0 = None;
+        self.messages = None;
         Poll::Ready(Some(trailers(&status)))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.is_none()
+        self.messages.is_none()
     }
 }

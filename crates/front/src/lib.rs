@@ -8,7 +8,7 @@
 //! | [`budget`] | reserves the memory of a request before it is decoded, and that of its answer |
 //! | [`mod@services`], [`call`] | the handlers of a port, and all that they get besides the message |
 //! | [`credentials`], [`deadline`] | what a request says about its sender, and how long that waits |
-//! | [`http2`], [`frames`] | the settings of connections, and the framing of messages |
+//! | [`http2`], [`frames`], [`pieces`] | the settings of connections, and the framing of messages |
 //! | [`monitors`] | lets only monitors read the metrics |
 
 pub mod admission;
@@ -20,6 +20,7 @@ pub mod frames;
 pub mod http2;
 pub mod methods;
 pub mod monitors;
+pub mod pieces;
 pub mod services;
 pub mod starting;
 

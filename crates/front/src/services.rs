@@ -44,12 +44,6 @@ impl Services {
         self
     }
 
-    /// Puts a step around the handler of one call. Panics if `path` has no handler.
-    pub fn wrapping(self, path: &str, wrap: fn(Handler) -> Handler) -> Self {
-        let inner = Arc::clone(self.get(Method::of(path)).expect("the service was added before"));
-        self.with_handler(path, wrap(inner))
-    }
-
     pub(crate) fn get(&self, method: &Method) -> Option<&Handler> {
         self.0.get(method.index)?.as_ref()
     }

@@ -26,7 +26,7 @@ pub use api::{
     CheckpointFile, CountedPage, KeyRange, Order, PageLimit, Scan, ScanPage, Snapshot, Space, Store, StoreError,
     UsedRequest, Values, VersionedValue,
 };
-pub use entries::{Entries, EntryRef, ScanEntry, SharedEntries};
+pub use entries::{Entries, EntryRef, LARGE_VALUE_BYTES_MIN, ScanEntry, SharedEntries};
 pub use key_set::KeySet;
 pub use memory::MemoryStore;
 pub use rocks::{

@@ -10,7 +10,6 @@ use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 use tracing::Instrument;
 use understudy_api::error::Reason;
-use understudy_api::scan::{EncodedEntries, EntryReader};
 use understudy_api::v1;
 use understudy_types::{Position, SessionToken};
 
@@ -160,7 +159,7 @@ pub(crate) struct Part {
     /// `None` if one message had all entries.
     stream: Option<Pages>,
     /// The entries of the first message, until the stream takes them.
-    first: EncodedEntries,
+    first: Vec<v1::Entry>,
     position: Position,
     token: Option<SessionToken>,
 }
@@ -214,7 +213,7 @@ pub struct ScanStream {
     client: Client,
     part: Part,
     /// The entries of the last message that were not taken yet.
-    entries: EntryReader,
+    entries: std::vec::IntoIter<v1::Entry>,
     /// What to request if the node fails: the entries after those.
     rest: Scan,
     /// Since when nodes have failed without sending a new entry.
@@ -234,7 +233,7 @@ impl ScanStream {
         let mut stream = Self {
             client,
             part,
-            entries: EntryReader::default(),
+            entries: std::vec::IntoIter::default(),
             rest,
             failing_since: None,
             resuming: JoinSet::new(),
@@ -268,8 +267,7 @@ impl ScanStream {
     pub async fn next_item(&mut self) -> Option<Result<Item, ClientError>> {
         loop {
             if let Some(entry) = self.entries.next() {
-                self.ended |= entry.is_err();
-                return Some(entry.map(Item::from_wire).map_err(|error| ended_early(&error.to_string()).into()));
+                return Some(Ok(Item::from_wire(entry)));
             }
             if self.ended {
                 return None;
@@ -285,7 +283,7 @@ impl ScanStream {
     /// an error tries to continue the scan. Cancelling the call skips no item.
     pub async fn next_page(&mut self) -> Result<Vec<Item>, Error> {
         loop {
-            let page = self.take_page()?;
+            let page = self.take_page();
             if !page.is_empty() || self.ended {
                 return Ok(page);
             }
@@ -294,10 +292,8 @@ impl ScanStream {
     }
 
     /// Like [`ScanStream::next_page`], but does not wait, so the page may be empty before the end.
-    pub fn take_page(&mut self) -> Result<Vec<Item>, Error> {
-        let page: Result<Vec<Item>, _> = self.entries.by_ref().map(|entry| entry.map(Item::from_wire)).collect();
-        self.ended |= page.is_err();
-        page.map_err(|error| ended_early(&error.to_string()))
+    pub fn take_page(&mut self) -> Vec<Item> {
+        self.entries.by_ref().map(Item::from_wire).collect()
     }
 
     /// Whether no further page follows those that have arrived.
@@ -330,13 +326,13 @@ impl ScanStream {
     }
 
     /// Takes the entries that have just arrived, and shortens the rest by them.
-    fn accept(&mut self, entries: EncodedEntries) {
+    fn accept(&mut self, entries: Vec<v1::Entry>) {
         let count = entries.len() as u64;
-        let last = entries.last_key();
+        // A copy, so that the page can be freed.
+        let last = entries.last().map(|entry| Bytes::copy_from_slice(&entry.key));
         self.entries = entries.into_iter();
 
-        // A malformed entry ends the scan when it is taken.
-        let Some(last) = last.ok().flatten() else { return };
+        let Some(last) = last else { return };
         self.failing_since = None;
         if self.rest.reverse {
             self.rest.end = last;

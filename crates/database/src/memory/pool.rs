@@ -198,10 +198,15 @@ impl Grant {
     }
 
     /// Like [`Self::attach`], for a message that from now on waits only for its client.
-    pub fn send(mut self, message: Bytes) -> Bytes {
+    pub fn send(self, message: Bytes) -> Bytes {
+        self.send_after(0, message)
+    }
+
+    /// Like [`Self::send`], for the last piece of a message. The others are dropped before it.
+    pub fn send_after(mut self, leading_bytes: usize, message: Bytes) -> Bytes {
         let Self { account: Account { address, .. }, id, .. } = self;
         let connection = self.account.connection.clone();
-        self.resize(message.len()).note_unsent(address, id, connection);
+        self.resize(leading_bytes + message.len()).note_unsent(address, id, connection);
         Bytes::from_owner(Counted { message, _grant: self })
     }
 

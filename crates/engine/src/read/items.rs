@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use understudy_store::{Entries, EntryRef, SharedEntries};
+use understudy_store::{Entries, EntryRef, ScanEntry, SharedEntries};
 use understudy_wal::Expiry;
 
 use crate::txn::Item;
@@ -50,13 +50,11 @@ impl Items {
 
 impl From<Item> for Items {
     fn from(Item { key, value, version, meta, ttl }: Item) -> Self {
-        let mut entries = Entries::default();
-        entries.push(EntryRef { key: &key, value: &value, version, meta: &meta });
-        Self { entries, ttls: Vec::from_iter(ttl.map(Some)) }
+        Self { entries: ScanEntry { key, value, version, meta }.into(), ttls: Vec::from_iter(ttl.map(Some)) }
     }
 }
 
-/// The items share the buffer of the page.
+/// The items share the buffers of the page.
 impl IntoIterator for Items {
     type Item = Item;
     type IntoIter = SharedItems;
@@ -74,6 +72,7 @@ pub struct SharedItems {
 impl Iterator for SharedItems {
     type Item = Item;
 
+    #[inline]
     fn next(&mut self) -> Option<Item> {
         Some(Item::new(self.entries.next()?, self.ttls.next().flatten()))
     }

@@ -8,52 +8,22 @@
 //! into a reset.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt, TryFutureExt};
+use futures::StreamExt;
 use hyper::body::{Body as HttpBody, Frame};
-use parking_lot::Mutex;
 use prost::Message;
 use tonic::body::Body;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 use understudy_api::error::RpcError;
 use understudy_etcd_api::etcdserverpb::RangeResponse;
 use understudy_front::admission::StreamedAnswer;
-use understudy_front::frames::trailers;
-use understudy_front::services::Handler;
-use understudy_net::listen::{ConnectionInfo, Outflow};
+use understudy_front::frames::{Framer, response, trailers};
+use understudy_front::pieces::Pieces;
+use understudy_net::listen::Outflow;
 
 use crate::answers::Answers;
-use crate::gateway::is_grpc;
-
-/// Among the extensions of a request whose handler may return [`LargeAnswer::into_response`].
-#[derive(Clone)]
-pub(super) struct TakesLargeAnswer;
-
-/// Among the extensions of such a response, which must be `Clone` and `Sync`.
-#[derive(Clone)]
-struct Replacement(Arc<Mutex<Option<LargeAnswer>>>);
-
-/// The generated code encodes only whole messages, so a large answer replaces its body. The gateway needs whole messages too.
-pub(crate) fn with_large_answers(generated: Handler) -> Handler {
-    Arc::new(move |mut request| {
-        if is_grpc(&request) {
-            request.extensions_mut().insert(TakesLargeAnswer);
-        }
-        let connection = request.extensions().get::<ConnectionInfo>().map(ConnectionInfo::outflow);
-
-        let answer = generated(request).map_ok(|mut response| {
-            let large = response.extensions_mut().remove().and_then(|Replacement(large)| large.lock().take());
-            if let Some(large) = large {
-                *response.body_mut() = Body::new(LargeAnswer { connection, ..large });
-            }
-            response
-        });
-        answer.boxed()
-    })
-}
 
 /// The limit and the code are those of etcd.
 pub(super) fn message_length(bytes: usize) -> Result<i32, Status> {
@@ -70,6 +40,7 @@ pub(super) struct LargeAnswer {
     /// `more` and `count`. Never empty, because the range has keys.
     tail: Bytes,
     status: Option<Status>,
+    framer: Framer,
     connection: Option<Outflow>,
 }
 
@@ -88,27 +59,27 @@ impl LargeAnswer {
             page_bytes_left: page_bytes,
             tail: RangeResponse { header: None, ..summary }.encode_to_vec().into(),
             status: Some(Status::ok("")),
+            framer: Framer::default(),
             connection: None,
         })
     }
 
-    pub(super) fn into_response(self) -> Response<RangeResponse> {
-        let mut response = Response::new(RangeResponse::default());
-        response.extensions_mut().insert(Replacement(Arc::new(Mutex::new(Some(self)))));
+    pub(super) fn into_response(self, framer: Framer, connection: Option<Outflow>) -> http::Response<Body> {
+        let mut response = response(Body::new(Self { framer, connection, ..self }));
         response.extensions_mut().insert(StreamedAnswer);
         response
     }
 
     /// `page` is `None` after the last one.
-    fn encode(&mut self, page: Option<RangeResponse>) -> Result<Bytes, Status> {
+    fn encode(&mut self, page: Option<RangeResponse>) -> Result<Pieces, Status> {
         let Some(page) = page else {
             self.pages = None;
-            return if self.page_bytes_left == 0 { Ok(self.tail.clone()) } else { Err(passes_differ()) };
+            return if self.page_bytes_left == 0 { Ok(self.tail.clone().into()) } else { Err(passes_differ()) };
         };
 
-        let page = page.encode_to_vec();
-        self.page_bytes_left = self.page_bytes_left.checked_sub(page.len()).ok_or_else(passes_differ)?;
-        Ok(page.into())
+        let page = Pieces::unframed(&page);
+        self.page_bytes_left = self.page_bytes_left.checked_sub(page.bytes()).ok_or_else(passes_differ)?;
+        Ok(page)
     }
 
     fn fail(&mut self, status: Status) {
@@ -141,7 +112,7 @@ impl HttpBody for LargeAnswer {
         if let Some(pages) = &mut self.pages {
             let page = ready!(pages.poll_next_unpin(context)).transpose();
             match page.and_then(|page| self.encode(page)) {
-                Ok(part) => return Poll::Ready(Some(Ok(Frame::data(part)))),
+                Ok(part) => return Poll::Ready(Some(Ok(self.framer.frame(part)))),
                 Err(status) => self.fail(status),
             }
         }

@@ -4,6 +4,7 @@
 //! for their [memory](understudy_database::memory) before they were read. The others ask for it here, where a stream waits.
 //! A single answer is refused instead, because any number of them could wait with their messages in memory.
 
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -23,6 +24,7 @@ use understudy_telemetry::instruments::Instruments;
 use super::{Budget, remote_address};
 use crate::frames::trailers;
 use crate::methods::Answer;
+use crate::pieces::Pieces;
 
 struct Client {
     outflow: Outflow,
@@ -62,25 +64,44 @@ pub(super) struct AnswerAccounting {
     pub account: Account,
     pub reservation: MemoryReservation,
     pub answer: Answer,
-    /// [`Grant::send`], or [`Grant::attach`] if the message goes to the JSON gateway first.
-    pub pass_on: fn(Grant, Bytes) -> Bytes,
+    /// [`send`], or [`attach`] if the message goes to the JSON gateway first.
+    pub pass_on: fn(Grant, Pieces) -> Pieces,
+}
+
+pub(super) fn send(grant: Grant, message: Pieces) -> Pieces {
+    Pieces { last: grant.send_after(message.leading_bytes(), message.last), leading: message.leading }
+}
+
+pub(super) fn attach(grant: Grant, message: Pieces) -> Pieces {
+    grant.attach(message.joined()).into()
 }
 
 pub(super) struct AnswerBody {
     inner: Body,
     counting: AnswerAccounting,
-    waiting: Option<BoxFuture<'static, Bytes>>,
+    waiting: Option<BoxFuture<'static, Pieces>>,
+    /// The rest of a message that is counted.
+    unsent: VecDeque<Bytes>,
 }
 
 impl AnswerBody {
     pub(super) fn new(inner: Body, counting: AnswerAccounting) -> Self {
-        Self { inner, counting, waiting: None }
+        Self { inner, counting, waiting: None, unsent: VecDeque::new() }
+    }
+
+    /// Returns the first piece.
+    fn begin(&mut self, Pieces { leading, last }: Pieces) -> Frame<Bytes> {
+        self.unsent = leading.into();
+        let Some(first) = self.unsent.pop_front() else { return Frame::data(last) };
+        self.unsent.push_back(last);
+        Frame::data(first)
     }
 
     /// Returns `None` if the message has begun to wait.
-    fn count(&mut self, message: Bytes) -> Result<Option<Bytes>, RpcError> {
+    fn count(&mut self, last: Bytes) -> Result<Option<Pieces>, RpcError> {
         let AnswerAccounting { ref budget, ref account, ref reservation, answer, pass_on } = self.counting;
-        let bytes = message.len();
+        let message = Pieces { leading: reservation.take_pieces(), last };
+        let bytes = message.bytes();
         let grant = match (reservation.take(), answer) {
             (Some(grant), _) => grant,
             (None, Answer::Stream) => {
@@ -106,11 +127,15 @@ impl HttpBody for AnswerBody {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Some(piece) = self.unsent.pop_front() {
+            return Poll::Ready(Some(Ok(Frame::data(piece))));
+        }
+
         loop {
             if let Some(waiting) = &mut self.waiting {
                 let message = ready!(waiting.poll_unpin(context));
                 self.waiting = None;
-                return Poll::Ready(Some(Ok(Frame::data(message))));
+                return Poll::Ready(Some(Ok(self.begin(message))));
             }
 
             let message = match ready!(Pin::new(&mut self.inner).poll_frame(context)) {
@@ -122,7 +147,7 @@ impl HttpBody for AnswerBody {
             };
 
             match self.count(message) {
-                Ok(Some(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
+                Ok(Some(message)) => return Poll::Ready(Some(Ok(self.begin(message)))),
                 Ok(None) => {}
                 Err(refusal) => {
                     self.inner = Body::empty();
@@ -133,7 +158,7 @@ impl HttpBody for AnswerBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.waiting.is_none() && self.inner.is_end_stream()
+        self.waiting.is_none() && self.unsent.is_empty() && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -16,7 +16,6 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Request, Response, Status};
 use understudy_api::error::{Reason, RpcError};
-use understudy_api::scan::EncodedEntries;
 use understudy_api::{convert, v1};
 use understudy_database::forward::Forwarding;
 use understudy_database::reads::Consistency;
@@ -163,12 +162,14 @@ pub(super) fn found_to_wire(answer: GetAnswer) -> v1::GetResponse {
 }
 
 fn page_to_wire(page: Page, order: Order) -> v1::ScanResponse {
-    let mut entries = EncodedEntries::with_capacity(page.entries.len(), page.entries.data_bytes());
-    for (entry, ttl) in page.entries.iter() {
-        entries.push(entry.key, entry.value, Some(&entry.version.into()), Some(&info_to_wire(*entry.meta, ttl)));
-    }
+    let entries = page.entries.into_iter().map(|item| v1::Entry {
+        version: Some(item.version.into()),
+        info: Some(info_to_wire(item.meta, item.ttl)),
+        key: item.key,
+        value: item.value,
+    });
     v1::ScanResponse {
-        entries,
+        entries: entries.collect(),
         reverse: order == Order::Descending,
         read_position: Some(page.position.into()),
         token: convert::token_bytes(page.token),

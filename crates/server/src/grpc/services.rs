@@ -11,7 +11,7 @@ use understudy_api::v1::kv_server::Kv;
 use understudy_api::{internal, v1};
 use understudy_backup::seed::SeedingService;
 use understudy_front::budget::BudgetOf;
-use understudy_front::frames::in_own_frames;
+use understudy_front::frames::{streaming, unary};
 use understudy_front::services;
 use understudy_front::services::Services;
 use understudy_member::node::Node;
@@ -82,11 +82,6 @@ pub fn for_peers(parts: &Parts, member: &Node) -> Services {
 fn on_both_ports(parts: &Parts, others: Services, stop: &CancellationToken) -> Services {
     let data = || Arc::clone(&parts.data);
     let budget = Arc::clone(parts.admission.budgets.get(BudgetOf::Clients));
-    let scanner = data();
-    let scan = move |request| {
-        let scanner = Arc::clone(&scanner);
-        async move { scanner.scan(request).await }
-    };
     services!(others;
         v1::backup_server::BackupServer::new(BackupService(parts.shared.backups.clone())),
         v1::kv_server::KvServer::from_arc(data()),
@@ -94,7 +89,8 @@ fn on_both_ports(parts: &Parts, others: Services, stop: &CancellationToken) -> S
         v1::revisions_server::RevisionsServer::from_arc(data()),
         v1::two_phase_server::TwoPhaseServer::from_arc(data()),
     )
-    .with_handler("/understudy.v1.Kv/Scan", in_own_frames(scan))
+    .with_handler("/understudy.v1.Kv/Get", unary(data(), |data, request| data.get(request)))
+    .with_handler("/understudy.v1.Kv/Scan", streaming(data(), |data, request| data.scan(request)))
     .with_handler(PIPELINE_PATH, pipeline::handler(pipeline::Port { service: data(), budget, stop: stop.clone() }))
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use futures::task::AtomicWaker;
 use http::HeaderMap;
 use hyper::body::Frame;
@@ -22,7 +22,7 @@ use understudy_api::error::{RpcError, UnknownWhy};
 use understudy_api::v1::{self, pipeline_answer::Result as Answer};
 use understudy_database::memory::{Account, Grant, MemoryReservation};
 use understudy_front::budget::{Budget, RequestReservation};
-use understudy_front::frames::HEADER_BYTES;
+use understudy_front::pieces::Pieces;
 use understudy_telemetry::calls::CallSpan;
 use understudy_telemetry::instruments::Instruments;
 use understudy_types::limits::PIPELINE_CALLS_MAX;
@@ -168,13 +168,20 @@ impl Outbox {
             return;
         }
         let (calls, mut message) = (answers.len(), v1::PipelineResponse { answers });
-        let bytes = match grant.map_or_else(|| self.budget.hold_answer(&self.account, bytes), Ok) {
-            Ok(grant) => grant.send(encode(&message, bytes)),
+        let (leading, bytes) = match grant.map_or_else(|| self.budget.hold_answer(&self.account, bytes), Ok) {
+            Ok(grant) => {
+                let has_txn = message.answers.iter().any(|answer| matches!(answer.result, Some(Answer::Txn(_))));
+                let pieces = Pieces::framed(&message);
+                let pieces = if has_txn { pieces.joined().into() } else { pieces };
+                let last = grant.send_after(pieces.leading_bytes(), pieces.last);
+                (pieces.leading, last)
+            }
             Err(refusal) => {
                 message.answers.iter_mut().for_each(|answer| shorten(answer, &refusal));
-                encode(&message, message.encoded_len())
+                (Vec::new(), Pieces::framed(&message).joined())
             }
         };
+        leading.into_iter().for_each(|piece| self.push(Ok(Frame::data(piece))));
         self.push(Ok(Frame::data(Bytes::from_owner(Encoded { bytes, calls, unsent: Arc::clone(&self.unsent) }))));
     }
 
@@ -198,20 +205,12 @@ fn shorten(answer: &mut v1::PipelineAnswer, refusal: &RpcError) {
     answer.result = Some(failed(refusal.into()));
 }
 
-fn encode(message: &v1::PipelineResponse, bytes_max: usize) -> Bytes {
-    let mut frame = Vec::with_capacity(HEADER_BYTES + bytes_max);
-    frame.put_bytes(0, HEADER_BYTES);
-    message.encode_raw(&mut frame);
-    let length = u32::try_from(frame.len() - HEADER_BYTES).expect("the results of a call are limited");
-    frame[1..HEADER_BYTES].copy_from_slice(&length.to_be_bytes());
-    frame.into()
-}
-
 #[cfg(test)]
 mod tests {
     use std::task::Waker;
 
     use understudy_front::budget::Limits;
+    use understudy_front::frames::HEADER_BYTES;
     use understudy_rules::resources::memory::MemoryPlan;
 
     use super::*;
@@ -241,9 +240,13 @@ mod tests {
         Answer::Get(v1::GetResponse { value: Some(vec![0; bytes].into()), ..Default::default() })
     }
 
-    /// For each answer in the next frame, the reason of its failure, or "ok".
+    /// For each answer in the next message, the reason of its failure, or "ok".
     fn reasons(frames: &mut Frames) -> Vec<String> {
-        let frame = frames.try_recv().unwrap().unwrap().into_data().unwrap();
+        let mut piece = || frames.try_recv().unwrap().unwrap().into_data().unwrap();
+        let mut frame = piece().to_vec();
+        while frame.len() < HEADER_BYTES + u32::from_be_bytes(frame[1..HEADER_BYTES].try_into().unwrap()) as usize {
+            frame.extend(piece());
+        }
         let answers = v1::PipelineResponse::decode(&frame[HEADER_BYTES..]).unwrap().answers;
         let reason = |result| if let Some(Answer::Failed(failure)) = result { failure.reason } else { "ok".to_owned() };
         answers.into_iter().map(|answer| reason(answer.result)).collect()
