@@ -63,7 +63,7 @@ where
 
 /// Makes the frames of one answer, which the budget counts until they are sent.
 #[derive(Default)]
-pub struct Framer(MemoryReservation);
+pub struct Framer(pub(crate) MemoryReservation);
 
 impl Framer {
     /// A frame has one piece, so the others wait in the call's reservation, and the budget sends them first. A call that is not

@@ -1,3 +1,4 @@
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -328,6 +329,27 @@ async fn other_requests_are_limited_and_do_not_block_commits() {
     let status = client.get(v1::GetRequest::default()).await.expect_err("no place for a read");
     assert_eq!(reason(&status), Some(Reason::NodeBusy), "{status:?}");
     client.commit(put(1)).await.expect("a commit");
+}
+
+#[tokio::test]
+async fn a_message_in_pieces_is_counted_whole_until_its_last_piece_is_sent() {
+    let budget = Budget::new(widest(), &Arc::default());
+    let counting = budget.count_answer(super::Answer::Read, &Extensions::new(), None, Instant::now()).unwrap();
+    let value = Bytes::from(vec![7; MIB]);
+    let message = v1::GetResponse { value: Some(value.clone()), token: "token".into(), ..Default::default() };
+    let whole = crate::frames::encode(std::slice::from_ref(&message));
+    let answer = crate::frames::Framer(counting.reservation.clone()).single(message);
+    let mut body = AnswerBody::new(answer.into_body(), counting);
+
+    let mut sent = Vec::new();
+    while let Ok(piece) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await.unwrap().unwrap().into_data()
+    {
+        assert_eq!(budget.answers.held_bytes(), whole.len());
+        assert_eq!(piece.as_ptr() == value.as_ptr(), piece.len() > 100, "the value is not copied");
+        sent.extend_from_slice(&piece);
+    }
+    assert!(sent == whole);
+    assert_eq!(budget.answers.held_bytes(), 0);
 }
 
 #[tokio::test]
