@@ -194,7 +194,7 @@ impl Connection {
                 };
                 let mut pages = answer?.into_inner();
                 while let Some(page) = pages.message().await? {
-                    found += page.entries.len();
+                    found += page.entries.decode()?.len();
                 }
             }
             Self::RustClient(client) => {

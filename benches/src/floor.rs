@@ -21,7 +21,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tonic::{Request, Response, Status, Streaming};
-use understudy_api::v1::{CommitRequest, CommitResponse, Entry, GetRequest, GetResponse, ScanRequest, ScanResponse};
+use understudy_api::v1::{CommitRequest, CommitResponse, GetRequest, GetResponse, ScanRequest, ScanResponse};
 
 pub use self::proto::floor_client::FloorClient;
 use self::proto::floor_server::{Floor, FloorServer};
@@ -158,8 +158,8 @@ impl Floor for Primary {
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let ScanRequest { start, limit, .. } = request.into_inner();
-        let entry = Entry { key: start, value: Bytes::from_static(&SCANNED_VALUE), ..Entry::default() };
-        let page = ScanResponse { entries: vec![entry; limit as usize], ..ScanResponse::default() };
+        let mut page = ScanResponse::default();
+        (0..limit).for_each(|_| page.entries.push(&start, &SCANNED_VALUE, None, None));
         Ok(Response::new(tokio_stream::once(Ok(page))))
     }
 

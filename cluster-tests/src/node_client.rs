@@ -357,7 +357,7 @@ impl NodeClient {
             let (mut entries, mut position) = (Vec::new(), Position::default());
             while let Some(message) = stream.message().await? {
                 position = message.read_position.map(Position::from).unwrap_or_default();
-                entries.extend(message.entries);
+                entries.extend(entries_of(message)?);
             }
             Ok((entries, position))
         };
@@ -374,7 +374,7 @@ impl NodeClient {
             let mut stream = kv.scan(request).await?.into_inner();
             let mut entries = Vec::new();
             while let Some(message) = stream.message().await? {
-                entries.extend(message.entries);
+                entries.extend(entries_of(message)?);
             }
             Ok(entries)
         };
@@ -452,4 +452,8 @@ pub fn random_request_id() -> [u8; 16] {
 /// Returns the error details of the server; `None` if the error comes from the transport.
 pub fn refusal(status: &Status) -> Option<RpcError> {
     RpcError::from_status(status)
+}
+
+pub fn entries_of(page: v1::ScanResponse) -> Result<Vec<v1::Entry>, Status> {
+    page.entries.decode().map_err(|error| Status::internal(error.to_string()))
 }

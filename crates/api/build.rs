@@ -51,6 +51,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The CLI prints the messages as JSON.
     let mut builder = tonic_prost_build::configure()
         .codec_path("crate::codec::Codec")
+        .extern_path(".understudy.v1.ScanResponse", "crate::scan::ScanResponse")
         .bytes(".")
         .type_attribute(".", "#[derive(serde::Serialize)]")
         .field_attribute(".understudy.v1.ActiveKeys.key", "#[serde(skip)]")

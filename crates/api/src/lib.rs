@@ -10,6 +10,7 @@ pub mod error;
 pub mod forwarding;
 #[doc(hidden)]
 pub mod pipeline;
+pub mod scan;
 pub mod status;
 
 /// The public API, `understudy.v1`: generated code.
@@ -21,6 +22,8 @@ pub mod status;
     reason = "generated code"
 )]
 pub mod v1 {
+    pub use crate::scan::ScanResponse;
+
     tonic::include_proto!("understudy.v1");
 
     /// The descriptors of the public services, for gRPC reflection.

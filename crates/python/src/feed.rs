@@ -146,7 +146,7 @@ impl Feed {
         let position = scan.position();
         let batch = move |page: Vec<Item>| (page.into_iter().map(Element::Entry).collect(), position);
         let mut queue = Queue::at(position);
-        queue.push(batch(scan.take_page()));
+        queue.push(batch(scan.take_page()?));
         queue.has_ended = scan.has_all_pages();
 
         let pages = stream::unfold(scan, move |mut scan| async move {

@@ -11,6 +11,7 @@ use understudy_api::v1::step_result::Result as StepResult;
 use super::Client;
 use super::batch_job::{KEYS, PAUSES, PREFIX, VALUE};
 use crate::applications::{Rule, generate};
+use crate::node_client::entries_of;
 use crate::node_client::{NodeClient, read_options, refusal};
 
 const KEYS_PER_BATCH: usize = 500;
@@ -77,7 +78,7 @@ impl Client {
                 }
             };
             let is_first = std::mem::replace(&mut position, page.read_position).is_none();
-            keys.extend(page.entries.into_iter().map(|entry| entry.key));
+            keys.extend(entries_of(page).expect("a valid page").into_iter().map(|entry| entry.key));
             if is_first {
                 sleep(SCAN_PAUSE).await;
             }

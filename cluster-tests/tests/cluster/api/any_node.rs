@@ -121,7 +121,7 @@ async fn make_every_call(channel: Channel, name: &str, primary: &str) -> Result<
         let scan = v1::ScanRequest { start, end, reverse, limit: limit as u64, ..Default::default() };
         let (mut pages, mut found) = (kv.scan(scan).await?.into_inner(), Vec::new());
         while let Some(page) = pages.message().await? {
-            found.extend(page.entries.into_iter().map(|entry| entry.key));
+            found.extend(page.entries.decode()?.into_iter().map(|entry| entry.key));
         }
         ensure!(if reverse { found.iter().rev().eq(&keys[1..]) } else { found == keys }, "{} keys", found.len());
     }

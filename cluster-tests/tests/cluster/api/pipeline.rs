@@ -124,7 +124,9 @@ async fn check_scans_and_counts(cluster: &Cluster, stream: &mut Stream, channel:
     client.commit(jobs().take(699).fold(Commit::new(), |commit, job| commit.delete(job))).await?;
     let head = Call::Scan(v1::ScanRequest { start: "x1/".into(), limit: 1, ..Default::default() });
     let Answer::Scan(page) = stream.call(0, head).await?? else { bail!("no scan") };
-    ensure!(page.entries.len() == 1 && page.entries[0].key == "x1/699" && page.read_position.is_some());
+    ensure!(
+        page.entries.len() == 1 && page.entries.last_key()? == Some("x1/699".into()) && page.read_position.is_some()
+    );
     Ok(())
 }
 

@@ -10,6 +10,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 use tracing::Instrument;
 use understudy_api::error::Reason;
+use understudy_api::scan::{EncodedEntries, EntryReader};
 use understudy_api::v1;
 use understudy_types::{Position, SessionToken};
 
@@ -159,7 +160,7 @@ pub(crate) struct Part {
     /// `None` if one message had all entries.
     stream: Option<Pages>,
     /// The entries of the first message, until the stream takes them.
-    first: Vec<v1::Entry>,
+    first: EncodedEntries,
     position: Position,
     token: Option<SessionToken>,
 }
@@ -213,7 +214,7 @@ pub struct ScanStream {
     client: Client,
     part: Part,
     /// The entries of the last message that were not taken yet.
-    entries: std::vec::IntoIter<v1::Entry>,
+    entries: EntryReader,
     /// What to request if the node fails: the entries after those.
     rest: Scan,
     /// Since when nodes have failed without sending a new entry.
@@ -233,7 +234,7 @@ impl ScanStream {
         let mut stream = Self {
             client,
             part,
-            entries: std::vec::IntoIter::default(),
+            entries: EntryReader::default(),
             rest,
             failing_since: None,
             resuming: JoinSet::new(),
@@ -267,7 +268,8 @@ impl ScanStream {
     pub async fn next_item(&mut self) -> Option<Result<Item, ClientError>> {
         loop {
             if let Some(entry) = self.entries.next() {
-                return Some(Ok(Item::from_wire(entry)));
+                self.ended |= entry.is_err();
+                return Some(entry.map(Item::from_wire).map_err(|error| ended_early(&error.to_string()).into()));
             }
             if self.ended {
                 return None;
@@ -283,7 +285,7 @@ impl ScanStream {
     /// an error tries to continue the scan. Cancelling the call skips no item.
     pub async fn next_page(&mut self) -> Result<Vec<Item>, Error> {
         loop {
-            let page = self.take_page();
+            let page = self.take_page()?;
             if !page.is_empty() || self.ended {
                 return Ok(page);
             }
@@ -292,8 +294,10 @@ impl ScanStream {
     }
 
     /// Like [`ScanStream::next_page`], but does not wait, so the page may be empty before the end.
-    pub fn take_page(&mut self) -> Vec<Item> {
-        self.entries.by_ref().map(Item::from_wire).collect()
+    pub fn take_page(&mut self) -> Result<Vec<Item>, Error> {
+        let page: Result<Vec<Item>, _> = self.entries.by_ref().map(|entry| entry.map(Item::from_wire)).collect();
+        self.ended |= page.is_err();
+        page.map_err(|error| ended_early(&error.to_string()))
     }
 
     /// Whether no further page follows those that have arrived.
@@ -326,13 +330,13 @@ impl ScanStream {
     }
 
     /// Takes the entries that have just arrived, and shortens the rest by them.
-    fn accept(&mut self, entries: Vec<v1::Entry>) {
+    fn accept(&mut self, entries: EncodedEntries) {
         let count = entries.len() as u64;
-        // A copy, so that the page can be freed.
-        let last = entries.last().map(|entry| Bytes::copy_from_slice(&entry.key));
+        let last = entries.last_key();
         self.entries = entries.into_iter();
 
-        let Some(last) = last else { return };
+        // A malformed entry ends the scan when it is taken.
+        let Some(last) = last.ok().flatten() else { return };
         self.failing_since = None;
         if self.rest.reverse {
             self.rest.end = last;

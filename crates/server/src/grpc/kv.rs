@@ -16,6 +16,7 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Request, Response, Status};
 use understudy_api::error::{Reason, RpcError};
+use understudy_api::scan::{EncodedEntries, LARGE_ENTRY_BYTES_MIN};
 use understudy_api::{convert, v1};
 use understudy_database::forward::Forwarding;
 use understudy_database::reads::Consistency;
@@ -23,7 +24,7 @@ use understudy_database::reads::GetAnswer;
 use understudy_database::reads::scan::{Page, ScanRequest};
 use understudy_database::reads::txn::TxnAnswer;
 use understudy_database::write::{AcknowledgedWrite, Grouping, WriteRequest};
-use understudy_engine::{Action, Commit, Condition, Precondition, Txn};
+use understudy_engine::{Action, Commit, Condition, Items, Precondition, Txn};
 use understudy_front::call::Call;
 use understudy_member::view::NodeView;
 use understudy_store::Order;
@@ -161,15 +162,21 @@ pub(super) fn found_to_wire(answer: GetAnswer) -> v1::GetResponse {
     }
 }
 
+fn entries_to_wire(items: Items) -> EncodedEntries {
+    if items.iter().any(|(entry, _)| entry.value.len() >= LARGE_ENTRY_BYTES_MIN) {
+        return items.into_iter().map(txn::entry_to_wire).collect();
+    }
+
+    let mut entries = EncodedEntries::with_capacity(items.len(), items.data_bytes());
+    for (entry, ttl) in items.iter() {
+        entries.push(entry.key, entry.value, Some(&entry.version.into()), Some(&info_to_wire(*entry.meta, ttl)));
+    }
+    entries
+}
+
 fn page_to_wire(page: Page, order: Order) -> v1::ScanResponse {
-    let entries = page.entries.into_iter().map(|item| v1::Entry {
-        version: Some(item.version.into()),
-        info: Some(info_to_wire(item.meta, item.ttl)),
-        key: item.key,
-        value: item.value,
-    });
     v1::ScanResponse {
-        entries: entries.collect(),
+        entries: entries_to_wire(page.entries),
         reverse: order == Order::Descending,
         read_position: Some(page.position.into()),
         token: convert::token_bytes(page.token),

@@ -126,7 +126,9 @@ impl Forwarded {
             Fetched::Answer(page) => page,
             Fetched::Needs(bytes) => return Ok(Fetched::Needs(bytes)),
         };
-        let rest = rest_after(scan, &page);
+        let last =
+            page.entries.last_key().map_err(|error| RpcError::internal(format!("a page is malformed: {error}")))?;
+        let rest = last.and_then(|last| rest_after(scan, &page, last));
 
         if is_stream {
             if rest.is_some() && !memory.try_fit(page.encoded_len()) {
@@ -140,9 +142,7 @@ impl Forwarded {
 }
 
 /// `None` if the scan ends with this page.
-fn rest_after(scan: &ScanRequest, page: &ScanResponse) -> Option<ScanRequest> {
-    // A slice would keep the page in memory after it is sent.
-    let last = Bytes::copy_from_slice(&page.entries.last()?.key);
+fn rest_after(scan: &ScanRequest, page: &ScanResponse, last: Bytes) -> Option<ScanRequest> {
     let limit = match scan.limit {
         0 => 0,
         limit => limit.checked_sub(page.entries.len() as u64).filter(|left| *left > 0)?,
@@ -169,7 +169,7 @@ mod tests {
         let entries = keys.iter().map(|key| v1::Entry { key: Bytes::from(*key), ..Default::default() }).collect();
         let read_position = Some(v1::Position { timeline: 2, lsn: 9 });
         let page = ScanResponse { entries, read_position, ..Default::default() };
-        let rest = rest_after(scan, &page)?;
+        let rest = rest_after(scan, &page, page.entries.last_key().unwrap()?)?;
         assert_eq!(rest.options.unwrap().at, read_position);
         Some((rest.start, rest.end, rest.limit))
     }
