@@ -39,8 +39,6 @@ use crate::access::{Reader, keys_of};
 use crate::memory::{MemoryReservation, SMALL_BYTES_MAX};
 
 const OPERATION: &str = "the scan";
-/// A scan with a higher limit gets a full first page from a thread. A node that forwards a scan takes only that page.
-const CACHED_ENTRIES_MAX: u64 = 500;
 
 #[derive(Debug, Clone, Default)]
 pub struct ScanRequest {
@@ -155,9 +153,7 @@ impl Scans {
         let Some(quota) = rest.pace(reader).now_or_never() else { return Ok(None) };
         rest.limit_next_page(quota.as_ref());
 
-        let may_be_short = matches!(rest.entries_left, 0..=CACHED_ENTRIES_MAX | u64::MAX);
-        let cached = if may_be_short { point.engine.scan_cached(&rest.scan, point.position.lsn) } else { None };
-        let page = match cached {
+        let page = match rest.read_cached(point) {
             Some(page) => page,
             None => {
                 rest.hold_history(point);

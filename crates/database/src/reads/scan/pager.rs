@@ -151,10 +151,15 @@ impl Pager {
             return Ok(());
         }
         let Some(quota) = self.rest.pace(&self.reader).now_or_never() else { return Ok(()) };
-        let Some(thread) = self.scans.threads.take_spare(self.rest.flow) else { return Ok(()) };
 
         self.rest.limit_next_page(quota.as_ref());
-        let page = self.rest.read_on(thread, &self.reader, &self.point).await?;
+        let page = match self.rest.read_cached(&self.point) {
+            Some(page) => page,
+            None => {
+                let Some(thread) = self.scans.threads.take_spare(self.rest.flow) else { return Ok(()) };
+                self.rest.read_on(thread, &self.reader, &self.point).await?
+            }
+        };
         if self.memory.try_fit_spare(bytes_of(&page)) {
             self.ahead = Some(page);
         }
