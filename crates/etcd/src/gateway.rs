@@ -108,7 +108,7 @@ impl Gateway {
 }
 
 /// False for a request in JSON, also after its conversion.
-fn is_grpc(request: &Request<Body>) -> bool {
+pub(crate) fn is_grpc(request: &Request<Body>) -> bool {
     let content_type = request.headers().get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
     request.version() == Version::HTTP_2 && content_type.starts_with(b"application/grpc")
 }

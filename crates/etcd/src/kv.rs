@@ -28,15 +28,15 @@ use understudy_etcd_api::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
-use understudy_front::budget::FromGateway;
-use understudy_front::frames::{Framer, handler, streaming};
-use understudy_front::services::Services;
+use understudy_front::frames::{Framer, handler, streaming, unary};
+use understudy_front::services::{Handler, Services};
 use understudy_net::listen::ConnectionInfo;
 
 use self::range::Answer;
 use crate::answers::Answers;
 use crate::backend::{Backend, Call};
 use crate::error::EtcdError;
+use crate::gateway::is_grpc;
 
 pub(crate) use range::position_of;
 
@@ -44,11 +44,13 @@ pub(crate) use range::position_of;
 pub(crate) fn with_own_frames(services: Services, backend: &Backend) -> Services {
     let service = || Arc::new(KvService::new(backend.clone()));
     let ranges = service();
+    let of_any_size = handler(move |request, framer| any_range(Arc::clone(&ranges), request, framer));
+    // The gateway converts only whole messages, so their size must be limited.
+    let whole = unary(service(), |kv, request| kv.range(request));
+    let range: Handler = Arc::new(move |request| if is_grpc(&request) { of_any_size(request) } else { whole(request) });
+
     services
-        .with_handler(
-            "/etcdserverpb.KV/Range",
-            handler(move |request, framer| any_range(Arc::clone(&ranges), request, framer)),
-        )
+        .with_handler("/etcdserverpb.KV/Range", range)
         .with_handler("/etcdserverpb.KV/RangeStream", streaming(service(), |kv, request| kv.range_stream(request)))
 }
 
@@ -57,11 +59,6 @@ async fn any_range(
     request: Request<RangeRequest>,
     framer: Framer,
 ) -> Result<http::Response<Body>, Status> {
-    // The gateway converts only whole messages.
-    if request.extensions().get::<FromGateway>().is_some() {
-        return Ok(framer.single(service.range(request).await?.into_inner()));
-    }
-
     let connection = request.extensions().get::<ConnectionInfo>().map(ConnectionInfo::outflow);
     Ok(match service.backend.range_of_any_size(&Call::of(&request)?, request.get_ref()).await? {
         Answer::Whole(answer) => framer.single(answer),
