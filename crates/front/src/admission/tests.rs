@@ -221,6 +221,28 @@ async fn a_port_ends_streams_and_waiting_calls() {
     assert_eq!(code(lock.await.unwrap().headers()), Code::Aborted);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_port_ends_a_stream_only_between_messages() {
+    const PIECES: [&[u8]; 4] = [b"\0\0\0\0\x01a\0\0\0\0\x08b", b"cccccc", b"d", b"\0\0\0\0\x01e"];
+    let node = Node::start(false);
+    node.hear(ME, Generation::default());
+    let in_pieces = everywhere(|_| {
+        let pieces = futures::stream::iter(PIECES.map(|piece| Ok::<_, Status>(Bytes::from_static(piece))));
+        ready(Ok(Response::new(Body::new(axum::body::Body::from_stream(pieces))))).boxed()
+    });
+    let stop = CancellationToken::new();
+    let admission = Admission::new(Via::EtcdPort, Open(stop.clone()), in_pieces, &node.shared);
+
+    let mut body = send(&admission, Request::post("/etcdserverpb.KV/RangeStream")).await.unwrap().into_body();
+    let mut frames =
+        futures::stream::poll_fn(|context| hyper::body::Body::poll_frame(std::pin::Pin::new(&mut body), context));
+    for piece in &PIECES[..3] {
+        assert_eq!(frames.next().await.unwrap().unwrap().into_data().unwrap(), *piece);
+        stop.cancel();
+    }
+    assert_eq!(code(frames.next().await.unwrap().unwrap().trailers_ref().unwrap()), Code::Aborted);
+}
+
 #[tokio::test]
 async fn the_reserve_serves_an_incident_and_no_consumer() {
     let node = Node::start(false);
