@@ -14,9 +14,7 @@ use crate::reads::ReadPoint;
 use crate::reads::threads::{StoreThread, StoreThreads, Turn};
 
 /// `bytes_max` counts keys and values; one entry may go beyond it.
-const PAGE: PageLimit = PageLimit { entries_max: 1_000, bytes_max: 1 << 20 };
-/// For the first page, which may be all that a client or a forwarding node wants, and whose size must not depend on the memory.
-const FIRST_PAGE_BYTES_MAX: usize = 256 << 10;
+const PAGE: PageLimit = PageLimit { entries_max: 1_000, bytes_max: 256 << 10 };
 /// A scan with a higher limit gets full pages from a thread. A node that forwards a scan takes only the first.
 const CACHED_ENTRIES_MAX: u64 = 500;
 
@@ -81,14 +79,12 @@ impl Rest {
     pub(super) fn limit_next_page(&mut self, quota: Option<&Quota>) {
         let is_full = self.needs_full_pages || self.is_one_message;
         let bytes_max = if is_full { usize::MAX } else { self.reservation.page_bytes() };
-        let is_small = is_full || (self.is_first && !self.is_second_pass);
-        let page_bytes = if is_small { FIRST_PAGE_BYTES_MAX } else { self.page.bytes_max };
         // An entry needs memory beside its key and value, which matters if these are short.
         let entries_max = self.page.entries_max.min(bytes_max / Entries::OVERHEAD_BYTES);
         // Small pages keep the pauses of a user with a limit short, which the client would take for a stalled node.
         self.scan.limit = PageLimit {
             entries_max: usize::try_from(self.entries_left).unwrap_or(usize::MAX).min(entries_max),
-            bytes_max: paced_bytes(quota, page_bytes.min(bytes_max)),
+            bytes_max: paced_bytes(quota, self.page.bytes_max.min(bytes_max)),
         };
     }
 
