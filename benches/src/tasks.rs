@@ -29,7 +29,8 @@ use crate::systems::{Api, System};
 use crate::usage;
 use crate::worker::{self, PAGE_KEYS};
 
-const COMMITS_BESIDE: Load = Load { rate: 200, ..Load::new(Call::Put, 16) };
+/// The clients keep the rate while a commit takes up to 320 ms. Beyond that, the latency is mostly their own backlog.
+const COMMITS_BESIDE: Load = Load { rate: 200, ..Load::new(Call::Put, 64) };
 const TASK_TIME_MAX: Duration = Duration::from_secs(6 * 3_600);
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(20);
 const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(180);
