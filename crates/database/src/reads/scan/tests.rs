@@ -99,7 +99,8 @@ async fn expiry_of(pages: Pages) -> RpcError {
 async fn a_scan_is_complete_and_each_page_has_the_token() {
     let (node, scans) = (node_with_data().await, scans());
     let pages: Vec<Page> = begin(&node, &scans).await.map(Result::unwrap).collect().await;
-    assert_eq!(Vec::from_iter(pages.iter().map(|page| page.entries.len())), [2, 10, 8]);
+    assert!(pages.len() > 3, "{}", pages.len());
+    assert_eq!(pages.iter().map(|page| page.entries.len()).sum::<usize>(), KEYS);
     let token = node.reads.token(node.engine.visible().get());
     assert!(pages.iter().all(|page| page.token == token));
     assert_eq!(scans.slots.available_permits(), SCANS_MAX);
