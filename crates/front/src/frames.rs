@@ -13,7 +13,7 @@ use hyper::body::{Body as HttpBody, Frame};
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::Codec as _;
-use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataValue};
 use tonic::{Status, Streaming};
 use understudy_api::codec::Codec;
 use understudy_api::error::RpcError;
@@ -54,6 +54,12 @@ where
     M: Message + Default + 'static,
 {
     let (metadata, extensions, body) = tonic::Request::from_http(request).into_parts();
+    if metadata.get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
+        let mut refusal = Status::unimplemented("the request is compressed; turn compression off");
+        refusal.metadata_mut().insert("grpc-accept-encoding", MetadataValue::from_static("identity"));
+        return Err(refusal);
+    }
+
     let mut messages = Streaming::new_request(Codec::<M, M>::default().decoder(), body, None, Some(usize::MAX));
     let missing = || RpcError::invalid_argument("the request has no message; send one");
     let message = messages.message().await?.ok_or_else(missing)?;
@@ -156,5 +162,25 @@ impl<A: Message, S: Stream<Item = Result<A, Status>> + Unpin> HttpBody for Messa
 
     fn is_end_stream(&self) -> bool {
         self.messages.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use understudy_api::v1::GetRequest;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_compressed_request_is_refused_as_by_the_generated_code() {
+        let request = |encoding| {
+            let body = Body::new(axum::body::Body::from(encode(&[GetRequest::default()])));
+            http::Request::builder().header("grpc-encoding", encoding).body(body).unwrap()
+        };
+        decode::<GetRequest>(request("identity")).await.unwrap();
+
+        let refusal = decode::<GetRequest>(request("gzip")).await.unwrap_err();
+        assert_eq!(refusal.code(), tonic::Code::Unimplemented);
+        assert_eq!(refusal.metadata().get("grpc-accept-encoding").unwrap(), "identity");
     }
 }
