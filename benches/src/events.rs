@@ -1,4 +1,4 @@
-//! Times one change of the primary, or one copy of the data. Afterwards the cluster is complete again.
+//! Times one change of the primary, one restart, or one copy of the data. Afterwards the cluster is complete again.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -57,6 +57,7 @@ pub async fn measure(servers: &mut Servers, system: &System, event: Event, optio
         Event::Seed => seed(servers).await?,
         Event::Subscribe => subscribe(servers, Servers::start(system.kind, servers.dataset, options).await?).await?,
         Event::CatchUp => catch_up(servers, (primary + 1) % NODES).await?,
+        Event::Restart => restart(servers, (primary + 1) % NODES).await?,
     };
 
     servers.wait_until_complete().await?;
@@ -187,5 +188,16 @@ async fn catch_up(servers: &mut Servers, standby: usize) -> Result<Duration> {
     let began = Instant::now();
     cluster.start_node(&name)?;
     cluster.wait_for("the standby to catch up", COPY_WAIT_MAX, has_applied).await?;
+    Ok(began.elapsed())
+}
+
+async fn restart(servers: &mut Servers, standby: usize) -> Result<Duration> {
+    servers.act(standby, Action::Kill).await?;
+    let cluster = servers.understudy()?;
+    let name = cluster.names().swap_remove(standby);
+
+    let began = Instant::now();
+    cluster.start_node(&name)?;
+    cluster.wait_for("the standby to rejoin", COPY_WAIT_MAX, |view| view.has_rejoined(&name).then_some(())).await?;
     Ok(began.elapsed())
 }

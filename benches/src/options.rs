@@ -87,7 +87,7 @@ pub struct Options {
 fn row_names() -> PossibleValuesParser {
     let rows = ROWS.iter().map(|row| PossibleValue::new(row.name).help(row.what));
     PossibleValuesParser::new(rows.chain([
-        PossibleValue::new(TASKS).help("the rows from load to reseed"),
+        PossibleValue::new(TASKS).help("the rows from load to failover"),
         PossibleValue::new(BATCH_JOBS).help("the rows from overwrites to standby-reads"),
         PossibleValue::new(ALL),
     ]))
@@ -105,7 +105,7 @@ impl Options {
             has(row.name)
                 || has(ALL)
                 || (has(BATCH_JOBS) && row.dataset.has_cold_disk)
-                || (has(TASKS) && matches!(row.work, Work::Task(_)))
+                || (has(TASKS) && row.has_much_data())
         });
         selected.map(|row| self.with_overrides(*row)).collect()
     }

@@ -77,6 +77,8 @@ pub static ROWS: &[Row] = &[
     task("next-backup", Task::NextBackup, "the next backup, with 1 % new keys"),
     task("restore", Task::Restore, "a restore of the backup into a directory"),
     task("reseed", Task::Reseed, "from the order to seed a standby again until it has rejoined"),
+    event("restart", LARGE, Event::Restart, "from the start of a killed standby until it has rejoined"),
+    event("failover", LARGE, Event::Kill, "pause in writes after SIGKILL of the primary, with much data"),
 ];
 
 #[derive(Debug, Clone, Copy)]
@@ -166,6 +168,7 @@ pub enum Event {
     Seed,
     Subscribe,
     CatchUp,
+    Restart,
 }
 
 /// Concerns all keys, and is timed beside commits.
@@ -211,6 +214,11 @@ const fn command(name: &'static str, bulk: Bulk, what: &'static str) -> Row {
 }
 
 impl Row {
+    /// The tasks, and the events that share their cluster.
+    pub fn has_much_data(&self) -> bool {
+        self.dataset == LARGE
+    }
+
     /// A cluster has only one load and one first backup.
     pub fn is_repeatable(&self) -> bool {
         !matches!(self.work, Work::Task(Task::Load | Task::Backup))
@@ -245,7 +253,7 @@ impl Row {
                 Call::Update | Call::StandbyGet => system.api == Api::Etcd,
             },
             Work::Event(Event::Freeze | Event::Kill | Event::Switchover) => has_rust_client || system.api == Api::Etcd,
-            Work::Event(Event::Seed | Event::Subscribe | Event::CatchUp) => has_rust_client,
+            Work::Event(Event::Seed | Event::Subscribe | Event::CatchUp | Event::Restart) => has_rust_client,
             Work::Task(Task::FirstPage | Task::Count) => has_rust_client || is_peer || system.api == Api::Etcd,
             Work::Task(Task::Load | Task::Nothing | Task::Backup) => has_rust_client || is_peer,
             Work::Task(Task::Verify | Task::Restore) => has_rust_client || system.kind == ServerKind::Etcd,
