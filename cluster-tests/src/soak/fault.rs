@@ -218,6 +218,12 @@ impl Fault {
         }
     }
 
+    /// The nodes whose send rate the fault limits.
+    pub fn narrowed(&self) -> impl Iterator<Item = &str> {
+        let rules = self.network.rules.iter();
+        rules.filter_map(|rule| if let Rule::Narrow { at, .. } = rule { Some(at.as_str()) } else { None })
+    }
+
     /// Adds the nodes and links that the fault breaks.
     pub fn add_to(&self, broken: &mut Broken) {
         if self.kind.stops_nodes() {
@@ -275,6 +281,7 @@ mod tests {
             fault.add_to(&mut broken);
             let is_slow = fault.text.contains("Mbit");
             assert_eq!(broken == Broken::default(), is_slow, "{fault:?}");
+            assert_eq!(fault.narrowed().count(), if is_slow { fault.nodes.len() } else { 0 }, "{fault:?}");
         }
     }
 }

@@ -83,6 +83,8 @@ pub struct Round<'a> {
     large_bytes: usize,
     /// See [`EXCUSED_POLL`].
     excused_until: Instant,
+    /// The sum of the standbys' flush LSNs behind a narrow link, and when it was first seen.
+    received: (u64, Instant),
 }
 
 impl<'a> Round<'a> {
@@ -112,6 +114,7 @@ impl<'a> Round<'a> {
             flapping: None,
             large_bytes: 0,
             excused_until: Instant::now(),
+            received: (0, Instant::now()),
         }
     }
 
@@ -385,7 +388,7 @@ impl<'a> Round<'a> {
         if gap > harmless && Instant::now() >= self.excused_until {
             if self.is_promised || self.must_accept_writes().await {
                 *self.longest() = gap.max(*self.longest());
-                if gap > self.plan.bound + self.backlog_time() {
+                if !self.is_transferring_wal().await && gap > self.plan.bound + self.backlog_time() {
                     return self.fail_with_outage(gap).await;
                 }
             } else if self.is_paused || self.flapping.is_some() {
@@ -396,6 +399,26 @@ impl<'a> Round<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Whether the primary's link is narrow, and standbys still receive WAL. INV-ALIVE allows for that time: a call of the batch job
+    /// can keep such a link busy for longer than the bound, and the other clients give each write only a second.
+    async fn is_transferring_wal(&mut self) -> bool {
+        let narrowed = Vec::from_iter(self.active.iter().flat_map(|active| active.fault.narrowed()));
+        if narrowed.is_empty() {
+            return false;
+        }
+
+        let view = self.scenario.cluster.view().await;
+        let Some(status) = view.latest().filter(|status| narrowed.contains(&status.primary.as_str())) else {
+            return false;
+        };
+        let standbys = status.members.iter().filter(|member| member.name != status.primary);
+        let received = standbys.map(|member| member.flush_lsn).sum();
+        if received != self.received.0 {
+            self.received = (received, Instant::now());
+        }
+        self.received.1.elapsed() < self.plan.bound
     }
 
     /// The field of the report for the current situation: with or without active faults.
