@@ -94,13 +94,12 @@ pub(crate) fn missing_position(refusal: Option<&RpcError>, began: Instant) -> Op
     (began.elapsed() >= POSITION_WAIT).then(|| format!("{problem}; {advice}"))
 }
 
-/// Where and when an attempt was sent.
+/// Where an attempt was sent.
 struct Target {
     /// The [`View::epoch`] in which the node was taken for the primary.
     epoch: u64,
     node: NodeKey,
     address: String,
-    sent_at: Instant,
 }
 
 /// Identifies a node. The name alone does not, because two clusters may use the same names.
@@ -154,6 +153,17 @@ impl RetryState {
     /// The latest start of an attempt. This is the deadline, unless a write may have taken effect.
     fn send_until(&self) -> Instant {
         self.sent_at.map_or(self.deadline, |sent_at| sent_at.resend_until().min(self.deadline))
+    }
+
+    /// Whether `now` lies within the [margin](ANSWER_MARGIN) of the deadline.
+    fn is_closing(&self, now: Instant) -> bool {
+        now + ANSWER_MARGIN.min(self.deadline.duration_since(self.began) / 10) >= self.deadline
+    }
+
+    /// No retry begins just before the deadline. It would be cut short, and turn a refusal into an unknown outcome.
+    fn may_send(&self, now: Instant) -> bool {
+        let is_late_retry = self.last_error.is_some() && self.is_closing(now);
+        (self.not_before..self.send_until()).contains(&now) && !is_late_retry
     }
 
     fn record_attempt(&mut self, node: NodeKey) {
@@ -272,14 +282,14 @@ where
         let is_paused = now < retry.not_before;
         if let Some(Primary { name, address, .. }) = primary {
             let node = NodeKey { name, cluster_moves };
-            if !is_paused && now < send_until && !retry.in_flight.contains(&node) {
+            if retry.may_send(now) && !retry.in_flight.contains(&node) {
                 match locator.nodes.link(&address) {
                     Ok(link) => {
                         retry.record_attempt(node.clone());
                         suspect_at = locator.suspect_at(now, attempt_timeout);
 
                         let answer = send(link, deadline.saturating_duration_since(now));
-                        let target = Target { epoch, node, address, sent_at: now };
+                        let target = Target { epoch, node, address };
                         attempts.push(async move { (target, answer.await) });
                     }
                     Err(_) => locator.lost(epoch),
@@ -330,15 +340,14 @@ enum Decision {
 /// Tells the locator what a failed attempt has shown, and schedules the next attempt.
 fn handle_failure(locator: &Locator, retry: &mut RetryState, target: Target, status: &Status) -> Decision {
     let deadline = retry.deadline;
-    let Target { epoch, address, sent_at, .. } = target;
+    let Target { epoch, address, .. } = target;
     if is_fenced(status) {
         locator.note_fenced(&address);
     }
 
     // A timeout at the deadline says little, so the message keeps the error before it.
-    let is_last_attempt = is_answer_to_deadline(sent_at, Instant::now(), deadline);
     let mut failed = classify(status);
-    if is_last_attempt
+    if retry.is_closing(Instant::now())
         && timed_out(status)
         && let Some(last_error) = &retry.last_error
     {
@@ -372,17 +381,7 @@ fn handle_failure(locator: &Locator, retry: &mut RetryState, target: Target, sta
         Next::Pause => {}
     }
 
-    if is_last_attempt {
-        retry.not_before = deadline;
-    }
     Decision::Retry
-}
-
-/// Whether an answer that arrives at `now` lies within the [margin](ANSWER_MARGIN) of the server, which has then waited
-/// for as long as it may. A retry would be cut short, and turn a refusal into an unknown outcome.
-fn is_answer_to_deadline(sent_at: Instant, now: Instant, deadline: Instant) -> bool {
-    let margin = ANSWER_MARGIN.min(deadline.saturating_duration_since(sent_at) / 10);
-    now + margin >= deadline
 }
 
 #[cfg(test)]
@@ -401,14 +400,16 @@ mod tests {
         assert_eq!(after(3_600), Instant::now());
     }
 
-    #[test]
-    fn only_an_answer_within_the_margin_of_the_server_ends_the_attempts() {
-        let sent_at = Instant::now();
-        let at = |ms| sent_at + Duration::from_millis(ms);
+    #[tokio::test(start_paused = true)]
+    async fn no_retry_begins_within_the_margin_of_the_deadline() {
+        let at = |ms| Instant::now() + Duration::from_millis(ms);
+        let first = |deadline_ms| RetryState::new(CallKind::Write(None), at(deadline_ms));
+        let retry = |deadline_ms| RetryState { last_error: Some("refused".to_owned()), ..first(deadline_ms) };
 
-        assert!(is_answer_to_deadline(sent_at, at(900), at(1_000)));
-        assert!(!is_answer_to_deadline(sent_at, at(850), at(1_000)));
-        assert!(is_answer_to_deadline(sent_at, at(29_750), at(30_000)));
-        assert!(!is_answer_to_deadline(sent_at, at(29_000), at(30_000)));
+        assert!(retry(1_000).may_send(at(899)));
+        assert!(!retry(1_000).may_send(at(900)));
+        assert!(retry(30_000).may_send(at(29_749)));
+        assert!(!retry(30_000).may_send(at(29_750)));
+        assert!(first(1_000).may_send(at(999)));
     }
 }
