@@ -22,7 +22,7 @@ use crate::transport::classify::{Next, classify};
 use crate::transport::link::Link;
 use crate::transport::nodes::kv;
 use crate::transport::resend::SentAt;
-use crate::transport::route::{CallKind, Failure};
+use crate::transport::route::{CallKind, Failure, retries_end};
 
 /// The pauses before unsettled commits are sent again.
 const BACKOFF: Backoff = Backoff::from_millis(10, 500).growing_by_half();
@@ -99,7 +99,8 @@ impl Client {
     /// [`ClientError::Invalid`] when the batch exceeds a limit; nothing was sent then.
     pub async fn commit_batch(&self, commits: Vec<Commit>) -> Result<Vec<Outcome>, ClientError> {
         limits::check_batch(commits.iter().map(Commit::entries))?;
-        let deadline = Instant::now() + self.options().deadline;
+        let began = Instant::now();
+        let deadline = began + self.options().deadline;
         let mut outcomes: Vec<Option<Outcome>> = commits.iter().map(|_| None).collect();
         let mut open = Vec::with_capacity(commits.len());
         for (index, commit) in commits.into_iter().enumerate() {
@@ -132,7 +133,8 @@ impl Client {
             if open.iter().any(|commit| commit.maybe_applied) {
                 in_doubt_since = in_doubt_since.or(sent.get().copied());
             }
-            let send_until = in_doubt_since.map_or(deadline, |sent_at| sent_at.resend_until().min(deadline));
+            let end = retries_end(began, deadline);
+            let send_until = in_doubt_since.map_or(end, |sent_at| sent_at.resend_until().min(end));
 
             let pause = open.iter().map(|commit| commit.retry_after).fold(backoff.next_pause(), Duration::max);
             if !open.is_empty() && Instant::now() + pause >= send_until {

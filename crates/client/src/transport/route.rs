@@ -94,6 +94,12 @@ pub(crate) fn missing_position(refusal: Option<&RpcError>, began: Instant) -> Op
     (began.elapsed() >= POSITION_WAIT).then(|| format!("{problem}; {advice}"))
 }
 
+/// No retry begins within the [margin](ANSWER_MARGIN) of the deadline. It would be cut short, and turn a refusal into an
+/// unknown outcome.
+pub(crate) fn retries_end(began: Instant, deadline: Instant) -> Instant {
+    deadline - ANSWER_MARGIN.min(deadline.duration_since(began) / 10)
+}
+
 /// Where an attempt was sent.
 struct Target {
     /// The [`View::epoch`] in which the node was taken for the primary.
@@ -155,12 +161,10 @@ impl RetryState {
         self.sent_at.map_or(self.deadline, |sent_at| sent_at.resend_until().min(self.deadline))
     }
 
-    /// Whether `now` lies within the [margin](ANSWER_MARGIN) of the deadline.
-    fn is_closing(&self, now: Instant) -> bool {
-        now + ANSWER_MARGIN.min(self.deadline.duration_since(self.began) / 10) >= self.deadline
+    fn is_closing(&self, at: Instant) -> bool {
+        at >= retries_end(self.began, self.deadline)
     }
 
-    /// No retry begins just before the deadline. It would be cut short, and turn a refusal into an unknown outcome.
     fn may_send(&self, now: Instant) -> bool {
         let is_late_retry = self.last_error.is_some() && self.is_closing(now);
         (self.not_before..self.send_until()).contains(&now) && !is_late_retry
@@ -339,7 +343,6 @@ enum Decision {
 
 /// Tells the locator what a failed attempt has shown, and schedules the next attempt.
 fn handle_failure(locator: &Locator, retry: &mut RetryState, target: Target, status: &Status) -> Decision {
-    let deadline = retry.deadline;
     let Target { epoch, address, .. } = target;
     if is_fenced(status) {
         locator.note_fenced(&address);
@@ -362,7 +365,7 @@ fn handle_failure(locator: &Locator, retry: &mut RetryState, target: Target, sta
     {
         return Decision::GiveUp(format!("{address}: {why}"));
     }
-    if !failed.retry_after.is_zero() && retry.not_before >= deadline && retry.in_flight.is_empty() {
+    if !failed.retry_after.is_zero() && retry.is_closing(retry.not_before) && retry.in_flight.is_empty() {
         return Decision::GiveUp(format!("{address}: {}", failed.why));
     }
 

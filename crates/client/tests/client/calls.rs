@@ -595,6 +595,23 @@ async fn only_the_unsettled_commits_of_a_batch_are_sent_again() {
 }
 
 #[tokio::test]
+async fn a_refused_commit_is_not_sent_again_just_before_the_deadline() {
+    let cluster = Cluster::start(1, Some(0));
+    let client = client(cluster.addresses()).await;
+    let refusal = || Step::Refuse(RpcError::rate_limited("too many", Duration::from_millis(19_800)));
+    let commit = || Commit::new().put("k", "v");
+    cluster.script(0, [refusal(), refusal()]);
+
+    let alone = client.commit(commit()).await;
+    let in_batch = client.commit_batch(vec![commit()]).await.expect("a batch within the limits").remove(0);
+
+    for outcome in [alone, in_batch] {
+        assert!(matches!(outcome, Err(ClientError::Unavailable { .. })), "{outcome:?}");
+    }
+    assert_eq!(cluster.commits_at(0).len(), 2);
+}
+
+#[tokio::test]
 async fn calls_for_operators_are_answered_by_the_primary() {
     let cluster = Cluster::start(3, Some(2));
     let client = client(vec![cluster.address(0)]).await;
