@@ -38,7 +38,7 @@ pub struct Options {
 pub enum Part {
     /// Further seeds of the simulation, also new ones.
     Seeds,
-    /// The upgrade from the server of the last release.
+    /// The upgrade from the server of the last release, and the data of earlier releases.
     Releases,
     /// The scenes of the simulation with real processes, and distant or thin links.
     Partitions,
@@ -64,7 +64,7 @@ impl Part {
     fn filterset(self) -> &'static str {
         match self {
             Self::Seeds => "test(seeds::long::)",
-            Self::Releases => "test(update::long::)",
+            Self::Releases => "test(/^compatibility::.*::long::/)",
             Self::Partitions => "test(/^failover::.*::long::/)",
             Self::Damage => "test(each_file::long::)",
             Self::Kubernetes => "test(chart::long::)",

@@ -1,16 +1,25 @@
 //! Opens what released servers have stored. `released/write-data.sh` shows what the newest archive contains.
 
-/// Makes a module with one test for each release from the given commit on. Add a new release to the last rule.
+/// Makes a module with one test for each release from the given commit on. Those of earlier releases are long tests. A new
+/// release goes into the first rule, and its predecessor into the last.
 macro_rules! for_releases {
     ($name:ident: $check:ident, $first:tt..) => {
         mod $name {
-            for_releases!($check, $first);
+            use super::$check;
+
+            for_releases!($check, of_1aa4a8e = "1aa4a8e");
+
+            mod long {
+                use super::$check;
+
+                for_releases!($check, $first);
+            }
         }
     };
     ($check:ident, $test:ident = $commit:literal) => {
         #[tokio::test(flavor = "multi_thread")]
         async fn $test() -> anyhow::Result<()> {
-            super::$check($commit).await
+            $check($commit).await
         }
     };
     ($check:ident, "2710920") => {
@@ -34,7 +43,6 @@ macro_rules! for_releases {
     };
     ($check:ident, "279232d") => {
         for_releases!($check, of_279232d = "279232d");
-        for_releases!($check, of_1aa4a8e = "1aa4a8e");
     };
 }
 
