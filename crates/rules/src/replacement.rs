@@ -1,6 +1,6 @@
 //! The one rule by which `restore`, `restore_from`, `promote` and `recover` make a new cluster from an old one (INV-REPLACED).
 //!
-//! After `--replace`, the new cluster is the only one of its [`line`] that takes writes, as soon as the others read their
+//! After `--replace`, the new cluster is the only one of its [`mod@line`] that takes writes, as soon as the others read their
 //! repositories. [`decide`] refuses if it sees a rival, or later commits that could still be had, or if the notes cannot be read. It
 //! lists all its reasons, and one consent waives them. Silence is no reason.
 //!

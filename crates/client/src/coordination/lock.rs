@@ -1,4 +1,4 @@
-//! A fair lock with a fencing token. [`lock_protocol`] describes its keys.
+//! A fair lock with a fencing token. [`understudy_types::lock_protocol`] describes its keys.
 
 mod queue;
 
